@@ -10,7 +10,7 @@ use crate::{decide::Decider, forward_auth::normal_form, notation, proto::Entry, 
 
 use super::{AdminError, MAX_URI_LEN};
 
-/// The key under which Envoy sends a client's network.
+/// The key under which Envoy and mappings send a client's network.
 pub(super) const MASKED: &[u8] = b"masked_remote_address";
 
 /// The descriptor that a request names.

@@ -2,6 +2,8 @@
 //!
 //! A mapping belongs to a route of the proxy, as Envoy's actions do. In the URL, it needs no second file and no reload.
 
+use std::ops::RangeInclusive;
+
 use axum::http::HeaderName;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -11,6 +13,8 @@ const MAX_LEN: usize = 1_024;
 const MAX_DESCRIPTORS: usize = 16;
 /// Maximum number of entries in a descriptor.
 const MAX_ENTRIES: usize = 8;
+/// The lengths of an IPv6 prefix. A smaller number is probably meant as a number of proxies.
+const PREFIXES: RangeInclusive<u8> = 16..=128;
 
 /// A domain, and the recipe for each descriptor: `web/remote_address/user=header:x-user,path`.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,6 +35,11 @@ pub(super) struct Part {
 pub(super) enum Source {
     /// The client's address, behind this many proxies.
     Address(usize),
+    /// The same address as a range, in Envoy's form. An IPv6 range has `prefix` bits.
+    Network {
+        hops: usize,
+        prefix: u8,
+    },
     Method,
     Host,
     Path,
@@ -48,8 +57,11 @@ pub(super) enum MappingError {
     #[error("a descriptor must have at most {MAX_ENTRIES} entries, got {0}")]
     Entries(usize),
     #[error(
-        "invalid entry {0:?}; expected remote_address, remote_address:PROXIES, method, host, path, header:NAME, \
-         query:NAME or value:TEXT, optionally after KEY="
+        "invalid entry {0:?}; expected remote_address, remote_address:PROXIES, masked_remote_address:BITS, \
+         masked_remote_address:BITS:PROXIES, method, host, path, header:NAME, query:NAME or value:TEXT, optionally \
+         after KEY=; BITS must be from {least} to {most}",
+        least = PREFIXES.start(),
+        most = PREFIXES.end()
     )]
     Entry(String),
 }
@@ -81,7 +93,12 @@ fn parse_part(text: &str) -> Option<Part> {
     let (default_key, source) = match (kind, argument.as_deref()) {
         (_, Some("")) => return None,
         ("remote_address", None) => (kind, Source::Address(1)),
-        ("remote_address", Some(hops)) => (kind, Source::Address(hops.parse().ok().filter(|hops| *hops > 0)?)),
+        ("remote_address", Some(hops)) => (kind, Source::Address(parse_hops(hops)?)),
+        ("masked_remote_address", Some(numbers)) => {
+            let (prefix, hops) = numbers.split_once(':').unwrap_or((numbers, "1"));
+            let prefix = prefix.parse().ok().filter(|prefix| PREFIXES.contains(prefix))?;
+            (kind, Source::Network { hops: parse_hops(hops)?, prefix })
+        }
         ("method", None) => (kind, Source::Method),
         ("host", None) => (kind, Source::Host),
         ("path", None) => (kind, Source::Path),
@@ -93,6 +110,10 @@ fn parse_part(text: &str) -> Option<Part> {
     };
     let key = key.unwrap_or_else(|| default_key.into());
     (!key.is_empty()).then(|| Part { key: key.into(), source })
+}
+
+fn parse_hops(text: &str) -> Option<usize> {
+    text.parse().ok().filter(|hops| *hops > 0)
 }
 
 fn decode(text: &str) -> String {

@@ -14,7 +14,7 @@ use std::{
 
 use axum::{
     body::Body,
-    http::{HeaderName, Request, StatusCode},
+    http::{HeaderName, HeaderValue, Request, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse as _, Response},
 };
 use hyper::body::Incoming;
@@ -126,12 +126,20 @@ impl Service {
             // A descriptor without entries has no rule.
             descriptors.push(Descriptor::new(if is_exempt { Vec::new() } else { entries }));
         }
-        // The response reuses the memory of the request's fields.
         let mut headers = request.into_parts().0.headers;
-        headers.clear();
 
         let verdict = self.decider.decide(&mapping.domain, &descriptors, 1, Counting::Admitted).await?;
+        let refuses_call = !verdict.allowed && request::is_grpc(&headers);
+        // The response reuses the memory of the request's fields.
+        headers.clear();
         self.fields.write(&verdict, &mut headers);
+        if refuses_call {
+            // Without a code, a gRPC client takes a 429 for an outage. It reads the code only if no body follows.
+            // gRPC's usual status 200 would make the proxy admit the call.
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static(request::GRPC));
+            headers.insert("grpc-status", (tonic::Code::ResourceExhausted as i32).into());
+            return Ok((StatusCode::TOO_MANY_REQUESTS, headers).into_response());
+        }
         if !verdict.allowed {
             return Ok((StatusCode::TOO_MANY_REQUESTS, headers, "Too Many Requests\n").into_response());
         }

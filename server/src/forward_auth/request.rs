@@ -10,6 +10,7 @@ use axum::http::{
     header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN, TRANSFER_ENCODING},
 };
 use bytes::Bytes;
+use ipnet::IpNet;
 use peerlimit::http::{
     RequestHead,
     key::{self, ForwardedHeader, KeyExtractor as _, KeyWriter, TrustedProxies},
@@ -28,6 +29,11 @@ static URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 /// The value of a missing or empty field or parameter. Without a descriptor, omitting the field would escape the limit.
 const ABSENT: Bytes = Bytes::from_static(b"-");
 
+/// The bits of an IPv6 address that stand for one client, unless a mapping chooses them.
+const DEFAULT_PREFIX: u8 = 64;
+/// The content type of gRPC.
+pub(super) const GRPC: &str = "application/grpc";
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ValueError {
     #[error("the proxy must set the header field {0}")]
@@ -45,6 +51,10 @@ impl Source {
         let forwarded = |name| field(head, name)?.ok_or_else(|| ValueError::NotForwarded(name.clone()));
         Ok(match self {
             Self::Address(hops) => address(head, *hops).ok_or_else(|| ValueError::NotForwarded(FOR.clone()))?,
+            Self::Network { hops, prefix } => {
+                let client = client_behind(head, *hops).ok_or_else(|| ValueError::NotForwarded(FOR.clone()))?;
+                network(client, *prefix).to_string().into()
+            }
             Self::Method => method(forwarded(&METHOD)?).into(),
             Self::Host => host(forwarded(&HOST)?).into(),
             Self::Path => path(forwarded(&URI)?).ok_or(ValueError::AmbiguousPath)?.into(),
@@ -64,6 +74,10 @@ impl Source {
             Self::Address(_) => match parse_range(value) {
                 // A range must contain at least one whole client.
                 Some(range) => parse_range(client(range.addr()).as_bytes()).is_some_and(|one| range.contains(&one)),
+                None => value.contains(&b'*'),
+            },
+            Self::Network { prefix, .. } => match parse_range(value) {
+                Some(range) => range.contains(&network(range.addr(), *prefix)),
                 None => value.contains(&b'*'),
             },
             _ => true,
@@ -90,6 +104,12 @@ pub(super) fn is_preflight(headers: &HeaderMap) -> bool {
         && headers.get(CONTENT_LENGTH).is_none_or(|size| size == "0")
 }
 
+/// Returns whether the client's request is a gRPC call. gRPC-Web has other types.
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let suffix = headers.get(CONTENT_TYPE).and_then(|kind| kind.as_bytes().strip_prefix(GRPC.as_bytes()));
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
+}
+
 /// Returns the only value of a header field, unless it is missing or empty.
 fn field<'a>(head: &RequestHead<'a>, name: &HeaderName) -> Result<Option<&'a [u8]>, ValueError> {
     let mut values = head.headers().get_all(name).into_iter();
@@ -107,26 +127,38 @@ fn address(head: &RequestHead<'_>, hops: usize) -> Option<Bytes> {
     {
         return Some(Bytes::copy_from_slice(text));
     }
+    Some(client(client_behind(head, hops)?).into())
+}
+
+/// Returns the client's whole address.
+fn client_behind(head: &RequestHead<'_>, hops: usize) -> Option<IpAddr> {
     // No request has the extension `PeerAddr`, so the proxy itself never counts as the client.
-    let client = key::peer_addr().behind(TrustedProxies::hops(hops), ForwardedHeader::XForwardedFor);
+    let client = key::peer_addr().behind(TrustedProxies::hops(hops), ForwardedHeader::XForwardedFor).ipv6_prefix(128);
     let mut key = KeyWriter::new();
     client.extract(head, &mut key).ok()?;
-    Some(client_of_key(key.as_bytes()).into())
+    Some(address_of_key(key.as_bytes()))
 }
 
-/// Returns the value that stands for the client with this address.
+/// Returns the value of `remote_address` for the client with this address.
 fn client(address: IpAddr) -> String {
-    client_of_key(&key::of::addr(address))
+    let network = network(address, DEFAULT_PREFIX);
+    if network.prefix_len() == network.max_prefix_len() { network.addr().to_string() } else { network.to_string() }
 }
 
-/// Returns the library's key of an address as text. The key has the 4 or 16 bytes of an address.
-fn client_of_key(key: &[u8]) -> String {
-    if let Ok(octets) = <[u8; 4]>::try_from(key) {
-        return Ipv4Addr::from(octets).to_string();
-    }
-    let address = Ipv6Addr::from(<[u8; 16]>::try_from(key).unwrap_or_default());
+/// Returns the addresses that count as one client: an IPv4 address, or an IPv6 network with `prefix` bits.
+fn network(address: IpAddr, prefix: u8) -> IpNet {
+    let start = address_of_key(&key::peer_addr().ipv6_prefix(prefix).key_of(address));
     // The library keeps all bits of some translated addresses.
-    if address.to_bits().trailing_zeros() >= 64 { format!("{address}/64") } else { address.to_string() }
+    let masked = IpNet::new(start, prefix).ok().filter(|network| start.is_ipv6() && network.network() == start);
+    masked.unwrap_or_else(|| start.into())
+}
+
+/// Decodes the library's key of an address, which has the 4 or 16 bytes of that address.
+fn address_of_key(key: &[u8]) -> IpAddr {
+    match <[u8; 4]>::try_from(key) {
+        Ok(octets) => octets.into(),
+        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(key).unwrap_or_default()).into(),
+    }
 }
 
 /// Returns a method in upper case. `HEAD` counts as `GET`, because services answer both with the same handler.
