@@ -1,10 +1,7 @@
 //! Forward authentication, with the test in the role of the proxy.
 
-use std::thread;
-
 use crate::{
     client::{Reply, get, send},
-    costs::cluster,
     support::{Folder, Server, eventually},
 };
 
@@ -220,23 +217,59 @@ fn preflights_can_be_exempt_from_limits_by_header_or_query() {
 }
 
 #[test]
-fn the_login_rules_of_the_manual_hold_in_a_burst() {
-    let page = include_str!("../docs/rules.md").replace('\r', "");
-    let printed = |title| page.split_once(&format!(" title=\"{title}\"\n")).unwrap().1.split_once("```").unwrap().0;
-    // On a busy machine, a timeout could consume a permit that no request gets.
-    let command = printed("login-server.sh").replace("500ms", "30s");
-    let flags: Vec<_> = command.split_whitespace().skip(2).collect();
-    let folder = Folder::new();
-    let servers: [Server; 3] = cluster(&folder.write("rules.yaml", printed("login-rules.yaml")), &flags);
+fn a_refused_grpc_call_gets_a_code_and_no_body() {
+    let (server, _folder) = start(&[]);
+    for (kind, is_call) in [
+        ("application/grpc", true),
+        ("application/grpc+proto", true),
+        ("application/grpc-web", false),
+        ("application/json", false),
+    ] {
+        let field = format!("content-type: {kind}");
+        let refused = ask(&server, "/forward_auth/web/never=value:a", &[&field]);
+        let seen = (refused.status, refused.field("grpc-status"), refused.body.is_empty());
+        assert_eq!(seen, (429, is_call.then_some("8"), is_call), "{kind}");
+        let admitted = ask(&server, "/forward_auth/web/free=value:a", &[&field]);
+        assert_eq!((admitted.status, admitted.field("grpc-status")), (200, None), "{kind}");
+    }
+}
 
-    let log_in = |server| {
-        let fields = ["x-forwarded-for: 192.0.2.1", "x-forwarded-uri: /login"];
-        ask(server, "/forward_auth/web/remote_address/remote_address,path", &fields).status
-    };
-    let statuses: Vec<_> = thread::scope(|scope| {
-        let clients: Vec<_> = servers.iter().cycle().take(50).map(|it| scope.spawn(move || log_in(it))).collect();
-        clients.into_iter().map(|client| client.join().unwrap()).collect()
-    });
-    let count = |wanted| statuses.iter().filter(|status| **status == wanted).count();
-    assert_eq!((count(200), count(429)), (5, 45));
+#[test]
+fn a_network_has_the_value_that_envoy_sends_and_can_be_banned() {
+    let folder = Folder::new();
+    let item = "{key: masked_remote_address, rate_limit: {unit: year, requests_per_unit: 9}}";
+    let server = Server::start(&folder.write("a.yaml", format!("domain: web\ndescriptors: [{item}]")), &["--admin=:0"]);
+    for (numbers, clients, value) in [
+        ("48", "192.0.2.1", "192.0.2.1/32"),
+        ("16", "::ffff:192.0.2.2", "192.0.2.2/32"),
+        ("48", "2001:db8:1:2::3", "2001:db8:1::/48"),
+        ("56:2", "192.0.2.9, 2001:db8:2:1ff::1, 10.0.0.1", "2001:db8:2:100::/56"),
+        ("128", "2001:db8:3::1", "2001:db8:3::1/128"),
+        // Unrelated IPv4 clients share the prefix of a translator.
+        ("48", "64:ff9b::192.0.2.3", "192.0.2.3/32"),
+        ("48", "64:ff9b:1::c000:204", "64:ff9b:1::c000:204/128"),
+    ] {
+        let target = format!("/forward_auth/web/masked_remote_address:{numbers}");
+        let status = || ask(&server, &target, &[&format!("x-forwarded-for: {clients}")]).status;
+        let entry = format!("masked_remote_address={value}");
+        assert_eq!(status(), 200, "{clients}");
+        assert!(server.command(&["usage", "web", &entry]).contains(" 1 of 9\n"), "{clients}");
+        server.command(&["ban", "web", &entry, "--duration=1h"]);
+        assert_eq!(status(), 429, "{clients}");
+    }
+    for numbers in ["", ":2", ":15", ":129", ":48:0", ":48:"] {
+        let reply = ask(&server, &format!("/forward_auth/web/masked_remote_address{numbers}"), &[]);
+        assert!(reply.status == 500 && reply.body.contains("BITS must be from 16 to 128"), "{numbers}: {reply:?}");
+    }
+}
+
+#[test]
+fn a_range_that_is_smaller_than_the_prefix_is_logged() {
+    let folder = Folder::new();
+    let items =
+        ["10.0.0.0/8", "2001:db8::/48", "2001:db8:1::/64"].map(|range| format!("- {{key: ip, value: '{range}'}}\n"));
+    let server =
+        Server::start(&folder.write("a.yaml", "domain: web\ndescriptors:\n".to_owned() + &items.concat()), &[]);
+    assert_eq!(ask(&server, "/forward_auth/web/ip=masked_remote_address:48", &["x-forwarded-for: ::1"]).status, 200);
+    server.wait_for_log(r#"value="2001:db8:1::/64" others=0"#, 1);
 }

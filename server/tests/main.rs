@@ -23,6 +23,7 @@ mod forward_auth;
 mod grpc;
 mod json_answer;
 mod lists;
+mod logins;
 mod long_descriptors;
 #[cfg(target_os = "linux")]
 mod memory;
@@ -44,6 +45,8 @@ mod status;
 mod support;
 #[cfg(target_os = "linux")]
 mod surroundings;
+#[cfg(target_os = "linux")]
+mod systemd;
 #[cfg(target_os = "linux")]
 mod tls;
 mod top;

@@ -6,6 +6,7 @@ mod cors;
 mod envoy;
 mod envoys;
 mod first_steps;
+mod grpc_clients;
 mod layer;
 mod nginx;
 mod nginx_errors;
@@ -25,7 +26,8 @@ use crate::{
     long_descriptors,
     support::{Folder, Server, avoid_the_end_of, unix_time},
 };
-use configs::{below, plain_traefik, printed, read, replaced};
+pub(crate) use configs::printed;
+use configs::{below, plain_traefik, read, replaced};
 use programs::{Kind, Port, Proxy, Service};
 
 const DAY: u64 = 86_400;

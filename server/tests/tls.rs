@@ -432,3 +432,30 @@ fn an_incomplete_ec_key_gets_its_remedy() {
         files.start("--grpc-tls-cert=server --grpc-tls-key=new.key");
     }
 }
+
+#[test]
+#[ignore = "needs openssl"]
+#[allow(deprecated, reason = "the provider lacks post-quantum algorithms, as that of the server does")]
+fn a_stop_answers_a_new_connection_and_waits_for_no_silent_one() {
+    use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+
+    let files = Files::new();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(files.read("ca").as_bytes()).unwrap()).unwrap();
+    let config = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let config = std::sync::Arc::new(config.with_no_client_auth());
+    let wrap = |stream| {
+        let client = rustls::ClientConnection::new(config.clone(), "127.0.0.1".try_into().unwrap());
+        rustls::StreamOwned::new(client.unwrap(), stream)
+    };
+    let start = || files.start("--http-tls-cert=server --http-tls-key=server.key");
+    assert_eq!(crate::systemd::first_request_after_a_stop(start, wrap), 200);
+
+    let mut server = start();
+    let [_without_handshake, stream] = [(); 2].map(|()| std::net::TcpStream::connect(server.address("http")).unwrap());
+    let mut without_request = wrap(stream);
+    without_request.conn.complete_io(&mut without_request.sock).unwrap();
+    server.signal("TERM");
+    assert!(server.wait_for_exit().success() && !server.log().contains("connections are still open"));
+}

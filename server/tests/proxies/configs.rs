@@ -6,6 +6,7 @@
 use std::{fs, path::Path, sync::LazyLock};
 
 use super::programs::Kind;
+use crate::support::{Folder, program};
 
 const HEADING: &str = "\n==> ";
 pub(super) const MAPPING: &str = "web/remote_address/remote_address,path";
@@ -28,7 +29,7 @@ fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 /// Returns the code block of the pages that has the given title.
-pub(super) fn printed(title: &str) -> &'static str {
+pub(crate) fn printed(title: &str) -> &'static str {
     blocks().find(|(other, _)| *other == title).expect(title).1
 }
 
@@ -109,4 +110,19 @@ fn all_copies_of_a_block_are_equal() {
         assert_eq!(content, printed(title), "{title}");
     }
     assert!(read("README.md").contains(&format!("```sh\n{}```", printed("install.sh"))));
+}
+
+#[test]
+fn the_printed_rules_cause_no_warning() {
+    let folder = Folder::new();
+    for (title, content) in blocks().filter(|(title, _)| title.ends_with("rules.yaml") || title.ends_with("rule.yaml"))
+    {
+        let text = match title {
+            "assets-rule.yaml" => above(printed("rules.yaml"), "- key: path", content),
+            _ if content.starts_with("domain:") => content.to_owned(),
+            _ => format!("domain: web\ndescriptors:\n{content}"),
+        };
+        let output = program().arg("check").arg(folder.write(title, text)).output().unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{title}: {output:?}");
+    }
 }

@@ -32,7 +32,11 @@ pub(super) fn set_port(file: &Path, port: &Port) {
 
 /// Runs a printed subcommand against a server, and returns its output.
 pub(super) fn subcommand(server: &Server, title: &str) -> String {
-    let words = printed(title).split_whitespace().take_while(|word| *word != "--admin");
+    run_line(server, printed(title))
+}
+
+fn run_line(server: &Server, line: &str) -> String {
+    let words = line.split_whitespace().take_while(|word| *word != "--admin");
     server.command(&words.skip(1).collect::<Vec<_>>())
 }
 
@@ -148,7 +152,8 @@ fn a_live_site_refuses_nothing_until_the_check_is_done() {
         let rules = host.title("rules.yaml");
         let daily = host.folder.write("new-rules", replaced(printed(&rules), "unit: minute", "unit: day"));
         fs::rename(daily, host.folder.path().join(rules)).unwrap();
-        let usage = || subcommand(&server, &host.title("usage.sh"));
+        let entry = if kind == Kind::Envoy { "masked_remote_address=127.0.0.1/32" } else { "remote_address=127.0.0.1" };
+        let usage = || run_line(&server, &replaced(printed("usage.sh"), "remote_address=127.0.0.1", entry));
         eventually("the new rules", || usage().contains("100 per day"));
         assert!(usage().contains(" 0 of 100"), "{}", usage());
         assert_eq!(curl(proxy.address(), "/", &[]).status, 200);

@@ -220,7 +220,8 @@ pub(super) fn command(kind: Kind, folder: &Folder, listen: SocketAddr, config: &
             command.args(["-e", "stderr", "-p"]).arg(folder.path()).arg("-c").arg(file)
         }
         Kind::Caddy => {
-            folder.write("Caddyfile", format!("{{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\n}}\n{site}"));
+            let options = "admin off\nauto_https off\ndefault_bind 127.0.0.1\nservers {\nprotocols h1 h2 h2c\n}";
+            folder.write("Caddyfile", format!("{{\n{options}\n}}\n{site}"));
             command.args(["run", "--config", "Caddyfile"])
         }
         Kind::Traefik => {

@@ -11,23 +11,42 @@ use crate::{curl::curl, long_descriptors, support::avoid_the_end_of};
 
 #[test]
 #[ignore = "needs nginx, caddy, traefik and envoy"]
-fn a_login_with_a_form_allows_five_attempts() {
+fn a_login_with_a_form_counts_only_its_attempts() {
     let flags: Vec<_> = printed("login-server.sh").split_whitespace().skip(2).collect();
+    let item = replaced(printed("login-form-rule.yaml"), "requests_per_unit: 200", "requests_per_unit: 5");
+    let rules = format!("domain: web\ndescriptors:\n{item}");
     for kind in Kind::ALL {
-        let rules = replaced(printed("login-form-rules.yaml"), "remote_address", kind.address_key());
         let site = Site::start_with(kind, &rules, &flags, |text| {
             if kind != Kind::Envoy {
-                return replaced(text, MAPPING, printed("login-form-mapping").trim());
+                return replaced(text, MAPPING, &format!("{},method", printed("login-mapping").trim()));
             }
             let path = "- generic_key: { descriptor_key: path, descriptor_value: /login }\n";
             let action = printed("login-form-action.yaml");
-            above(&replaced(&replaced(text, "/search", "/login"), path, action), action, path)
+            let text = replaced(&replaced(text, "/search", "/login"), "mask_len: 64", "mask_len: 48");
+            above(&replaced(&text, path, action), action, path)
         });
         for status in [200, 200, 200, 200, 200, 429, 429] {
             assert_eq!(site.statuses("/login", &[]), [200], "{kind:?}");
             assert_eq!(site.statuses("/login", &["--data", "password=a"]), [status], "{kind:?}");
         }
         assert!(!site.server.log().contains(long_descriptors::WARNING), "{kind:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs envoy"]
+fn envoy_shows_the_fields_of_a_shadow_limit_unless_they_are_off() {
+    let rules = daily("masked_remote_address", 9)
+        + "- {key: trial, shadow_mode: true, rate_limit: {unit: day, requests_per_unit: 3}}\n";
+    for (option, is_shown) in [("", true), (r#", x_ratelimit_option: "OFF""#, false)] {
+        let action = "generic_key: { descriptor_key: trial, descriptor_value: a }";
+        let site = Site::start(Kind::Envoy, &rules, |text| {
+            let real = "- actions: [masked_remote_address: { v6_prefix_mask_len: 64 }]";
+            above(text, real, &format!("- {{ actions: [{action}]{option} }}\n"))
+        });
+        let reply = curl(site.proxy.address(), "/", &[]);
+        let shows_trial = reply.field("x-ratelimit-limit").is_some_and(|field| field.contains("3;w=86400"));
+        assert_eq!(shows_trial, is_shown, "{reply:?}");
     }
 }
 

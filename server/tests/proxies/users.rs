@@ -8,7 +8,7 @@ use super::{
 };
 use crate::curl::curl;
 
-fn with_limit_by_user(kind: Kind, text: &str) -> String {
+pub(super) fn with_limit_by_user(kind: Kind, text: &str) -> String {
     match kind {
         Kind::Nginx => with_site(text, printed("user.conf")),
         Kind::Caddy => with_site(text, printed("user.Caddyfile")),

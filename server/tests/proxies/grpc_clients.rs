@@ -1,0 +1,105 @@
+//! Refused gRPC calls behind the proxies with forward authentication.
+
+use std::net::SocketAddr;
+
+use axum::http::{Request, Response};
+use tokio::net::TcpStream;
+use tonic::{Code, Status};
+
+use super::{
+    Site,
+    configs::{printed, read, replaced},
+    daily,
+    programs::{Kind, Port},
+    users::with_limit_by_user,
+};
+use crate::curl::curl;
+
+const GRPC: &str = "application/grpc+proto";
+
+/// Sends a request in HTTP/2. The body of the result tells whether the header fields end the response.
+fn send(address: SocketAddr, method: &str, kind: &str) -> Response<bool> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let (client, connection) = h2::client::handshake(TcpStream::connect(address).await.unwrap()).await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::builder().method(method).uri("http://test/shop.Orders/List.js");
+        let request = request.header("content-type", kind).header("cookie", "ann").body(()).unwrap();
+        let (response, _body) = client.ready().await.unwrap().send_request(request, true).unwrap();
+        response.await.unwrap().map(|body| body.is_end_stream())
+    })
+}
+
+/// Starts a proxy that also speaks HTTP/2 without TLS, and returns the address for that. nginx needs `port` for it.
+fn start(kind: Kind, port: &Port, rules: &str, edit: impl Fn(&str) -> String) -> (Site, SocketAddr) {
+    let site = Site::start(kind, rules, |text| match kind {
+        Kind::Nginx => replaced(&edit(text), "listen 8000;", &format!("listen 8000; listen {} http2;", port.address())),
+        _ => edit(text),
+    });
+    let address = if kind == Kind::Nginx { port.address() } else { site.proxy.address() };
+    (site, address)
+}
+
+/// Spends a limit of one request, and checks the refusals.
+fn assert_refuses_calls(kind: Kind, site: &Site, address: SocketAddr) {
+    let admitted = send(address, "POST", GRPC);
+    assert!(admitted.status() == 200 && !admitted.headers().contains_key("grpc-status"), "{kind:?}: {admitted:?}");
+
+    let refused = send(address, "POST", GRPC);
+    let code = Status::from_header_map(refused.headers()).map(|status| status.code());
+    assert_eq!((code, *refused.body()), (Some(Code::ResourceExhausted), true), "{kind:?}: {refused:?}");
+    // Some clients read the code only with the status 200.
+    assert_eq!(refused.status(), if kind == Kind::Traefik { 429 } else { 200 });
+    assert!(refused.headers().get_all("content-type").iter().eq(["application/grpc"]), "{kind:?}: {refused:?}");
+    assert!(["retry-after", "ratelimit"].iter().all(|name| refused.headers().contains_key(*name)), "{refused:?}");
+
+    for (method, content) in [("GET", GRPC), ("POST", "application/json"), ("POST", "application/grpc-web")] {
+        assert_eq!(send(address, method, content).status(), 429, "{kind:?}: {method} {content}");
+    }
+    let options = ["--data", "a", "--header", "Cookie: ann", "--header", &format!("Content-Type: {GRPC}")];
+    assert_eq!(site.statuses("/", &options), [429], "{kind:?} in HTTP/1");
+    let plain = curl(site.proxy.address(), "/", &options[..4]);
+    assert_eq!((plain.status, plain.field("grpc-status")), (429, None), "{kind:?}");
+}
+
+fn refuses_calls(kind: Kind) {
+    let port = Port::reserve();
+    let (site, address) = start(kind, &port, &daily("remote_address", 1), str::to_owned);
+    assert_refuses_calls(kind, &site, address);
+    drop(site);
+
+    let rules = daily("remote_address", 99) + &replaced(printed("user-rule.yaml"), "1000", "1");
+    let (site, address) = start(kind, &port, &rules, |text| with_limit_by_user(kind, text));
+    assert_refuses_calls(kind, &site, address);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_refuses_a_call_as_resource_exhausted() {
+    refuses_calls(Kind::Nginx);
+}
+
+#[test]
+#[ignore = "needs caddy"]
+fn caddy_refuses_a_call_as_resource_exhausted() {
+    refuses_calls(Kind::Caddy);
+}
+
+#[test]
+#[ignore = "needs traefik"]
+fn traefik_refuses_a_call_as_resource_exhausted() {
+    refuses_calls(Kind::Traefik);
+}
+
+/// Users have copied these files from 0.1.13.
+#[test]
+#[ignore = "needs nginx and caddy"]
+fn former_files_still_refuse_calls() {
+    for (kind, name) in [(Kind::Nginx, "nginx-login-server.conf"), (Kind::Caddy, "peerlimit.caddy")] {
+        let [current, former] = ["examples/proxies", "tests/proxies/former"].map(|at| read(&format!("{at}/{name}")));
+        let port = Port::reserve();
+        let (site, address) = start(kind, &port, &daily("remote_address", 1), |text| replaced(text, &current, &former));
+        assert_eq!([(); 2].map(|()| send(address, "POST", GRPC).status()), [200, 429], "{kind:?}");
+        assert_eq!(site.statuses("/", &[]), [429], "{kind:?}");
+    }
+}
