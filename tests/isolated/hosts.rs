@@ -3,7 +3,7 @@
 #![allow(unsafe_code, reason = "seccomp and the limits of a process have no safe form")]
 
 use std::{
-    fs::File,
+    fs::{self, File},
     os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd},
     sync::mpsc,
     thread,
@@ -19,8 +19,9 @@ use peerlimit_testkit::{
     scratch::Scratch,
     virtual_net::lone_node,
     wait::eventually,
+    wait_async,
 };
-use tokio::{runtime, time::sleep};
+use tokio::{net::TcpListener, runtime, task::JoinSet, time::sleep};
 
 use crate::logs::capture_log;
 
@@ -123,6 +124,94 @@ fn lookup_of_memcached_fails_without_a_thread() {
             let error = limiter.decide(b"ann", 1).await.unwrap_err();
             assert!(format!("{error:?}").contains(cause), "{error:?}");
         }
+    });
+}
+
+#[test]
+fn later_lookups_of_peers_need_no_new_thread() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let peers = StaticDiscoverer::new(["localhost:1"]);
+        let found = peers.discover().await.unwrap();
+        forbid_threads();
+        for _ in 0..3 {
+            assert_eq!(peers.discover().await.unwrap(), found);
+        }
+    });
+}
+
+/// Repeats `call` until it has opened five connections to `listener`, which closes each at once.
+async fn reconnect(listener: &TcpListener, call: &impl AsyncFn()) {
+    let calls = async {
+        loop {
+            call().await;
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let connections = async {
+        for _ in 0..5 {
+            listener.accept().await.unwrap();
+        }
+    };
+    tokio::select! {
+        _ = calls => {}
+        in_time = tokio::time::timeout(PATIENCE, connections) => in_time.expect("five connections"),
+    }
+}
+
+async fn listener_and_name() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let name = format!("localhost:{}", listener.local_addr().unwrap().port());
+    (listener, name)
+}
+
+#[test]
+fn reconnects_to_redis_need_no_new_thread() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let (listener, name) = listener_and_name().await;
+        let redis = Redis::builder(format!("redis://{name}")).build().unwrap();
+        let call = async || _ = redis.ping().await.unwrap_err();
+        reconnect(&listener, &call).await;
+        forbid_threads();
+        reconnect(&listener, &call).await;
+    });
+}
+
+#[test]
+fn reconnects_to_memcached_need_no_new_thread() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let (listener, name) = listener_and_name().await;
+        let limiter = FixedWindow::builder("api", DAILY).server(name).build().unwrap();
+        let call = async || _ = limiter.decide(b"ann", 1).await.unwrap_err();
+        reconnect(&listener, &call).await;
+        forbid_threads();
+        reconnect(&listener, &call).await;
+    });
+}
+
+fn lookup_threads() -> usize {
+    let threads = fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = threads.flat_map(|thread| fs::read_to_string(thread.path().join("comm")));
+    names.filter(|name| name.starts_with("peerlimit-look")).count()
+}
+
+#[test]
+fn client_keeps_one_thread_for_all_names_and_none_for_addresses() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let servers = [listener_and_name().await, listener_and_name().await];
+        for (host, threads) in [("127.0.0.1", 0), ("localhost", 1)] {
+            let names = servers.iter().map(|(_, name)| name.replace("localhost", host));
+            let limiter = names.fold(FixedWindow::builder("api", DAILY), |builder, name| builder.server(name));
+            let limiter = limiter.build().unwrap();
+            let call = async || {
+                let calls: JoinSet<_> = (0..50).map(|key| limiter.decide(&[key], 1)).collect();
+                calls.join_all().await;
+            };
+            for (listener, _) in &servers {
+                reconnect(listener, &call).await;
+            }
+            wait_async::eventually("idle lookups", || lookup_threads() == threads).await;
+        }
+        wait_async::eventually("the end of the spare thread", || lookup_threads() == 0).await;
     });
 }
 

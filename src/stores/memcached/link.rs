@@ -24,7 +24,9 @@ use tokio::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    bucket::Timestamp,
     lookups::{Lookup, Lookups},
+    node::Clock,
     stores::outage::{KEEP_ALIVE, connect_timeout, reconnect_pause, warn_of_silence},
 };
 
@@ -51,6 +53,7 @@ pub(super) struct Link {
     /// One request queue per tokio runtime. A queue closes when its runtime shuts down.
     queues: Mutex<HashMap<runtime::Id, mpsc::Sender<QueuedRequest>>>,
     lookups: Lookups,
+    clock: Clock,
 }
 
 type CommandResult = Result<CommandReply, MemcachedError>;
@@ -63,9 +66,9 @@ struct QueuedRequest {
 }
 
 impl Link {
-    pub(super) fn new(server: &str, timeout: Duration) -> Self {
+    pub(super) fn new(server: &str, timeout: Duration, lookups: Lookups, clock: Clock) -> Self {
         let seed = xxh3_64(server.as_bytes());
-        Self { server: server.into(), seed, timeout, queues: Mutex::default(), lookups: Lookups::default() }
+        Self { server: server.into(), seed, timeout, queues: Mutex::default(), lookups, clock }
     }
 
     /// Waits for `call`, and returns an error if it takes longer than the timeout.
@@ -105,8 +108,10 @@ impl Link {
         queues.retain(|_, queue| !queue.is_closed());
         let (queue, requests) = mpsc::channel(MAX_WAITING);
         let server = Arc::clone(&self.server);
-        let lookups = self.lookups.clone();
-        runtime.spawn(Connection { server, timeout: self.timeout, requests, failures: 0, lookups, lookup: None }.run());
+        let (lookups, clock) = (self.lookups.clone(), self.clock.clone());
+        runtime.spawn(
+            Connection { server, timeout: self.timeout, requests, failures: 0, lookups, clock, lookup: None }.run(),
+        );
         queues.insert(runtime.id(), queue.clone());
         Ok(queue)
     }
@@ -120,6 +125,7 @@ struct Connection {
     /// Number of failures since the last answer.
     failures: u32,
     lookups: Lookups,
+    clock: Clock,
     /// The DNS lookup in progress. If it outlasts an attempt to connect, the next attempt takes its answer.
     lookup: Option<Lookup>,
 }
@@ -148,7 +154,10 @@ impl Connection {
         // The builder has checked the form.
         let (host, port) = self.server.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
         let port = port.parse().map_err(io::Error::other)?;
-        let found = self.lookup.get_or_insert_with(|| self.lookups.start(host)).addresses(port).await;
+        let now = self.clock.now().saturating_since(Timestamp::ZERO);
+        let lookup = self.lookup.take().filter(Lookup::has_answer);
+        let lookup = lookup.unwrap_or_else(|| self.lookups.start_or_repeat(host, now));
+        let found = self.lookup.insert(lookup).addresses(port).await;
         self.lookup = None;
         found
     }
@@ -257,54 +266,93 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Barrier, Once};
+    use std::sync::{
+        OnceLock,
+        atomic::{AtomicU8, Ordering::Relaxed},
+    };
 
     use tokio::{io::AsyncReadExt as _, net::TcpListener};
+
+    use crate::node::ManualClock;
 
     use super::*;
 
     /// A timeout that is long enough for a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    #[tokio::test]
-    async fn next_connection_attempt_reuses_a_pending_dns_lookup() {
-        static FIRST: Once = Once::new();
-        static FOUND: Barrier = Barrier::new(2);
-        // Only the first lookup finds an address.
-        let lookups = Lookups::new(|_| {
-            let mut addrs = Vec::new();
-            FIRST.call_once(|| {
-                FOUND.wait();
-                addrs.push(([127, 0, 0, 1], 0).into());
-            });
-            Ok(addrs)
-        });
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut connection = Connection {
+    /// Its clock stands still, so at most two lookups run at a time.
+    fn connection_by_name(listener: &TcpListener, lookups: Lookups) -> Connection {
+        Connection {
             server: format!("cache.invalid:{}", listener.local_addr().unwrap().port()).into(),
             timeout: TIMEOUT,
             requests: mpsc::channel(1).1,
             failures: 0,
             lookups,
+            clock: ManualClock::new().into(),
             lookup: None,
-        };
+        }
+    }
+
+    #[tokio::test]
+    async fn lost_query_does_not_delay_the_next_attempt() {
+        static STARTED: AtomicU8 = AtomicU8::new(0);
+        static END: OnceLock<()> = OnceLock::new();
+        let lookups = Lookups::new(|_| {
+            if STARTED.fetch_add(1, Relaxed) == 0 {
+                END.wait();
+            }
+            Ok(vec![([127, 0, 0, 1], 0).into()])
+        });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut connection = connection_by_name(&listener, lookups);
+        assert_eq!(connection.connect().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        timeout(TIMEOUT, connection.addresses()).await.expect("an answer").unwrap();
+        END.set(()).unwrap();
+    }
+
+    #[tokio::test]
+    async fn next_connection_attempt_reuses_a_pending_dns_lookup() {
+        static STARTED: AtomicU8 = AtomicU8::new(0);
+        static FOUND: OnceLock<()> = OnceLock::new();
+        static END: OnceLock<()> = OnceLock::new();
+        // Only the first lookup finds an address, and its repeat hangs.
+        let lookups = Lookups::new(|_| match STARTED.fetch_add(1, Relaxed) {
+            0 => {
+                FOUND.wait();
+                Ok(vec![([127, 0, 0, 1], 0).into()])
+            }
+            1 => {
+                END.wait();
+                Ok(Vec::new())
+            }
+            _ => Ok(Vec::new()),
+        });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut connection = connection_by_name(&listener, lookups);
         // Pause tokio's clock, so that the timeouts below take no real time.
         tokio::time::pause();
         for _ in 0..3 {
             assert_eq!(connection.connect().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         }
         tokio::time::resume();
-        FOUND.wait();
+        FOUND.set(()).unwrap();
+        connection.lookup.clone().expect("a pending lookup").addresses(0).await.unwrap();
         connection.connect().await.unwrap();
         assert!(connection.lookup.is_none(), "the next connection starts a new lookup");
         connection.connect().await.unwrap_err();
         assert!(connection.lookup.is_none(), "the result of a lookup is not used again");
+        END.set(()).unwrap();
     }
 
     #[tokio::test]
     async fn answers_reach_the_right_callers_after_a_cancellation() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let link = Arc::new(Link::new(&listener.local_addr().unwrap().to_string(), TIMEOUT));
+        let link = Arc::new(Link::new(
+            &listener.local_addr().unwrap().to_string(),
+            TIMEOUT,
+            Lookups::default(),
+            Clock::system(),
+        ));
         let ask = |command: &'static str| {
             let link = Arc::clone(&link);
             tokio::spawn(async move { link.ask(command.into()).await })

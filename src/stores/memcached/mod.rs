@@ -62,6 +62,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use crate::{
     bucket::Quota,
+    lookups::Lookups,
     names::permanent,
     node::{Clock, wall_millis},
     setting::InvalidSetting,
@@ -146,8 +147,8 @@ impl Builder {
         }
         servers.iter().try_for_each(|server| InvalidSetting::check("server", server, is_address(server), form))?;
         InvalidSetting::check_range("timeout", timeout, TIMEOUTS)?;
-        let links = servers.iter().map(|server| Link::new(server, timeout)).collect();
-        let clock = Clock::system();
+        let (lookups, clock) = (Lookups::default(), Clock::system());
+        let links = servers.iter().map(|server| Link::new(server, timeout, lookups.clone(), clock.clone())).collect();
         let outages = Arc::new(OutageLog::new("memcached", clock.clone()));
         Ok(FixedWindow { name: permanent(&name), quota, prefix: prefix.into(), links, outages, clock })
     }

@@ -62,7 +62,7 @@ impl Dialer {
             && let ConnectionAddr::TcpTls { host, port, .. } = server.addr()
             && let Ok(ip) = host.parse()
         {
-            let config = config.clone().set_dns_resolver(OnlyAddress { ip, lookups: self.lookups.clone() });
+            let config = config.clone().set_dns_resolver(OnlyAddress { ip, dialer: self.clone() });
             for name in self.host_names.iter() {
                 match self.attempt(&with_address(&server, name.clone(), *port), &config).await {
                     Err(error) if is_wrong_name(&error) || error.kind() == OnlyAddress::NOT_FOUND => {}
@@ -75,7 +75,12 @@ impl Dialer {
 
     /// Replaces the Redis client's resolver, which uses tokio's blocking pool.
     pub(super) fn with_resolver(&self, config: &AsyncConnectionConfig) -> AsyncConnectionConfig {
-        config.clone().set_dns_resolver(self.lookups.clone())
+        config.clone().set_dns_resolver(self.clone())
+    }
+
+    async fn look_up(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        let now = self.clock.now().saturating_since(Timestamp::ZERO);
+        self.lookups.start_or_repeat(host, now).addresses(port).await
     }
 
     async fn attempt(
@@ -119,16 +124,16 @@ impl Dialer {
 
 type Addresses<'a> = Box<dyn Iterator<Item = SocketAddr> + Send + 'a>;
 
-impl AsyncDNSResolver for Lookups {
+impl AsyncDNSResolver for Dialer {
     fn resolve<'a, 'b: 'a>(&'a self, host: &'b str, port: u16) -> RedisFuture<'a, Addresses<'a>> {
-        Box::pin(async move { Ok(Box::new(self.start(host).addresses(port).await?.into_iter()) as Addresses<'a>) })
+        Box::pin(async move { Ok(Box::new(self.look_up(host, port).await?.into_iter()) as Addresses<'a>) })
     }
 }
 
 /// A resolver that returns one address, and only for the names that have this address.
 struct OnlyAddress {
     ip: IpAddr,
-    lookups: Lookups,
+    dialer: Dialer,
 }
 
 impl OnlyAddress {
@@ -138,7 +143,7 @@ impl OnlyAddress {
 impl AsyncDNSResolver for OnlyAddress {
     fn resolve<'a, 'b: 'a>(&'a self, host: &'b str, port: u16) -> RedisFuture<'a, Addresses<'a>> {
         Box::pin(async move {
-            let addrs = self.lookups.start(host).addresses(port).await.inspect_err(|error| {
+            let addrs = self.dialer.look_up(host, port).await.inspect_err(|error| {
                 tracing::debug!(host, %error, "could not resolve the host of a URL; trying the next host");
             });
             match addrs.into_iter().flatten().find(|addr| addr.ip() == self.ip) {
@@ -196,4 +201,72 @@ async fn ask_for_cause(error: RedisError, server: &ConnectionInfo, config: &Asyn
 /// Returns whether the server has accepted the connection, and has then closed it or sent an alert of TLS in the clear.
 fn is_closed(error: &RedisError) -> bool {
     (error.is_connection_dropped() && !error.is_connection_refusal()) || error.kind() == ErrorKind::Parse
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        OnceLock,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    };
+
+    use tokio::time::timeout;
+
+    use crate::node::ManualClock;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    /// A resolver that loses its first queries. Their lookups hang until the end of the test.
+    struct LossyResolver {
+        lost: u32,
+        queries: AtomicU32,
+        end: OnceLock<()>,
+    }
+
+    impl LossyResolver {
+        const fn new(lost: u32) -> Self {
+            Self { lost, queries: AtomicU32::new(0), end: OnceLock::new() }
+        }
+
+        fn resolve(&self) -> Vec<SocketAddr> {
+            if self.queries.fetch_add(1, Relaxed) < self.lost {
+                self.end.wait();
+            }
+            vec![([127, 0, 0, 1], 0).into()]
+        }
+
+        /// Makes one attempt more than queries are lost, and checks that all attempts get the address.
+        async fn assert_answers(&self, lookups: Lookups, pause: Duration) {
+            let clock = ManualClock::new();
+            let dialer = Dialer { lookups, clock: clock.clone().into(), ..Dialer::default() };
+            let mut attempts = Vec::new();
+            for _ in 0..=self.lost {
+                let mut attempt = dialer.resolve("cache", 6379);
+                // The first poll starts the lookup.
+                match timeout(Duration::ZERO, &mut attempt).await {
+                    Ok(answer) => assert_eq!(answer.unwrap().count(), 1),
+                    Err(_elapsed) => attempts.push(attempt),
+                }
+                clock.advance(pause);
+            }
+            for attempt in attempts {
+                assert_eq!(timeout(PATIENCE, attempt).await.expect("an answer").unwrap().count(), 1);
+            }
+            self.end.set(()).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn lost_query_does_not_delay_the_next_attempt() {
+        static RESOLVER: LossyResolver = LossyResolver::new(1);
+        RESOLVER.assert_answers(Lookups::new(|_| Ok(RESOLVER.resolve())), Duration::ZERO).await;
+    }
+
+    #[tokio::test]
+    async fn first_attempt_after_an_outage_of_dns_gets_the_address() {
+        static RESOLVER: LossyResolver = LossyResolver::new(20);
+        RESOLVER.assert_answers(Lookups::new(|_| Ok(RESOLVER.resolve())), Duration::from_millis(500)).await;
+    }
 }
