@@ -42,6 +42,8 @@ pub(super) struct SilenceDetector {
     next_probe: Timestamp,
     /// The time at which a probe last found a server of the cluster silent.
     silent_server_at: Option<Timestamp>,
+    /// Whether the newest probe has had an answer.
+    is_probe_answered: bool,
 }
 
 /// What the link does after a request without an answer.
@@ -72,6 +74,7 @@ impl SilenceDetector {
             answered_at: Timestamp::ZERO,
             next_probe: Timestamp::ZERO,
             silent_server_at: None,
+            is_probe_answered: false,
         }
     }
 
@@ -112,6 +115,7 @@ impl SilenceDetector {
             return None;
         }
         self.next_probe = now.saturating_add(self.limit);
+        self.is_probe_answered = false;
         let cmd = match (self.topology, key) {
             // A distant replica answers a `PING`, while its rejections come too late for each caller. So the probe is
             // a write. It deletes nothing, because no key has a space.
@@ -127,6 +131,7 @@ impl SilenceDetector {
             (Probed::Answered, _) => {
                 self.unanswered_since = None;
                 self.answered_at = now;
+                self.is_probe_answered = true;
                 // The next dropped call may belong to another server.
                 self.next_probe = probe.started_at.saturating_add(MIN_PROBE_GAP);
                 AfterProbe::Keep
@@ -141,6 +146,11 @@ impl SilenceDetector {
             (Probed::Silent, Topology::Single) => AfterProbe::ReplaceSilent,
             (Probed::Unavailable(cause), Topology::Single) => AfterProbe::ReplaceLost(cause),
         }
+    }
+
+    /// Returns whether the server of the last request without an answer has answered a probe, and so is only slow.
+    pub(super) fn is_probe_answered(&self) -> bool {
+        self.is_probe_answered
     }
 
     /// Returns whether a probe has just found a server of the cluster silent.

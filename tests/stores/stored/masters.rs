@@ -1,10 +1,13 @@
 //! One master of a cluster fails, while the others answer.
 
-use std::time::Duration;
+use std::{net::TcpListener, sync::mpsc, time::Duration};
 
 use peerlimit::{Exact, OnTimeout, Quota, RateLimiter as _, stores::redis::Redis};
 use peerlimit_testkit::servers::Server;
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::{JoinSet, spawn_blocking},
+    time::{advance, sleep},
+};
 
 use crate::redis::{cluster, support};
 
@@ -92,4 +95,68 @@ async fn late_answers_of_the_failed_master_end_no_outage() {
     time_out(&hasty, "ann").await;
     sleep(3 * COOL_OFF).await;
     assert!(asking(&hasty, "ann") < 20);
+}
+
+/// Runs `work` while no timer of tokio fires by itself. Panics if the work waits for a timer.
+async fn without_timers<T>(work: impl Future<Output = T>) -> T {
+    let (end, ended) = mpsc::channel();
+    // A paused clock does not advance while a blocking task runs.
+    let brake = spawn_blocking(move || ended.recv_timeout(PATIENCE));
+    let result = work.await;
+    end.send(()).expect("the work needs no timer");
+    brake.await.unwrap().unwrap();
+    result
+}
+
+#[tokio::test]
+async fn probe_of_a_master_that_is_gone_stalls_no_call_to_another_master() {
+    let mut servers = cluster::start_with(&["--cluster-node-timeout", "600000"]).await;
+    let timeout = Duration::from_millis(500);
+    let redis = Redis::cluster([support::url(&servers[0])]).timeout(timeout).build().unwrap();
+    let quiet = stored(&redis, Quota::per_day(10));
+    let neighbour = quiet.clone().on_timeout(OnTimeout::Fail).timeout(PATIENCE).unwrap();
+    for key in [ON_SECOND, ON_LAST] {
+        support::eventually("the connection", async || neighbour.usage(key).await.is_ok()).await;
+    }
+    // Like a deleted pod, the master closes its connections, and answers no new one.
+    servers[2].kill();
+    let gone = TcpListener::bind(servers[2].addr()).unwrap();
+    gone.set_nonblocking(true).unwrap();
+    time_out(&quiet, ON_LAST).await;
+    // The failed calls stall the connection too, for a few timeouts.
+    for _ in 0..9 {
+        sleep(timeout).await;
+    }
+    let mut attempts: Vec<_> = gone.incoming().map_while(Result::ok).collect();
+    support::eventually("a probe", async || gone.accept().map(|(stream, _)| attempts.push(stream)).is_ok()).await;
+    tokio::time::pause();
+    assert_eq!(without_timers(used(&neighbour, ON_SECOND)).await, 0);
+}
+
+#[tokio::test]
+async fn probes_of_a_slow_master_open_no_connections() {
+    let (server, network, redis) = cluster_behind_a_network().await;
+    let handle = stored(&redis, Quota::per_day(10));
+    assert_eq!(used(&handle, "ann").await, 0);
+    let timeout = Duration::from_millis(10);
+    let hasty = handle.clone().timeout(timeout).unwrap();
+    let mut raw = support::Raw::connect(&server).await;
+    let connections = network.connections();
+    tokio::time::pause();
+    network.hold_answers();
+    time_out(&hasty, "ann").await;
+    without_timers(async {
+        for _ in 0..3 {
+            network.release_answers();
+            // Redis answers in order, so no probe is under way after these calls.
+            assert_eq!(used(&handle, "ann").await + used(&handle, "ann").await, 0);
+            let probes = raw.calls("pttl").await;
+            network.hold_answers();
+            advance(COOL_OFF).await;
+            while raw.calls("pttl").await == probes {}
+            advance(2 * timeout).await;
+        }
+    })
+    .await;
+    assert_eq!(network.connections(), connections);
 }
