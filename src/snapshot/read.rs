@@ -158,10 +158,10 @@ impl Restorer {
     }
 }
 
-/// Fills an empty restoration. The bans go to its table, or to `bans_to`.
+/// Fills an empty restoration. If that is a sibling, `main` is the table that will get its counts, and gets the bans now.
 fn read_with_log(
     into: &mut Restoration,
-    bans_to: Option<&Table>,
+    main: Option<&Table>,
     header: &Header,
     input: impl Read,
     age: Duration,
@@ -170,14 +170,19 @@ fn read_with_log(
     let mut tally = Tally::default();
     // A later record of a key takes the place of an earlier one.
     read(input, now.saturating_sub(age), |record| match record {
-        Record::Ban(ban) => restore_ban(bans_to.unwrap_or(into.table()), ban, age, now),
+        Record::Ban(ban) => restore_ban(main.unwrap_or(into.table()), ban, age, now),
         Record::Level(kind, digest, missing) => match kind.refilled(missing, age) {
             full if full == Missing::default() => {
                 // The key's cells need their scope. Without room for it, they count as those of an unknown one.
                 let _scope = into.table().restore_scope(kind.scope, kind.quota, kind.is_shadow);
                 into.table().clear_level(ScopedDigest { scope: kind.scope, digest }, now);
             }
-            missing => tally.count(into.table().restore_level(kind, digest, missing, Merge::Replace, now)),
+            missing => {
+                if let Some(main) = main {
+                    main.hold_window(kind, digest, now);
+                }
+                tally.count(into.table().restore_level(kind, digest, missing, Merge::Replace, now));
+            }
         },
         Record::Key(key) => into.table().clear_level(key, now),
         Record::Entry(key, entry) => into.add(key, entry, now),

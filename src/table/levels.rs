@@ -139,6 +139,7 @@ impl Table {
         let gcra = spec.gcra();
         let would_shrink = || gcra.cuts(missing) || (!gcra.is_slow() && Gcra::new(&kind.quota).is_slow());
         let own = kind.own.or_else(|| would_shrink().then(|| KeyQuota::new(None, kind.quota.as_bucket())));
+        self.hold_window(kind, digest, now);
         let meter = self.meter_for_update(&spec, digest, own, Adopt::Always, now);
         self.merge_usage(
             &meter,
@@ -147,6 +148,13 @@ impl Table {
             now,
         );
         true
+    }
+
+    /// Keeps the window of a restored count for an hour, even if no known clock is in that window.
+    pub fn hold_window(&self, kind: &BucketKind, digest: Digest, now: Timestamp) {
+        if kind.own.is_some_and(|own| !own.quota.is_token_bucket()) {
+            self.calendar.hold_window(digest.window(), now);
+        }
     }
 
     /// Returns a scope, which is learned if it is unknown. Returns `None` if there is no room for it.

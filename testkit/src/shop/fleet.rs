@@ -43,7 +43,7 @@ pub(super) struct Pod {
     pub(super) app: Arc<App>,
     pub(super) volume: Volume,
     /// The milliseconds by which its host's wall clock is ahead, outside of an event.
-    skew: i64,
+    pub(super) skew: i64,
     neighbour: Option<AbortHandle>,
 }
 

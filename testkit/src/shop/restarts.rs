@@ -19,6 +19,8 @@ pub(super) const SAVE_INTERVAL: Duration = millis(5_000);
 pub(super) const KEY_TTL: Duration = millis(30_000);
 /// For this long, the shop has no clients before an old volume returns.
 const NIGHT: Duration = KEY_TTL.saturating_mul(3);
+/// For this long, a host with a wrong clock runs alone after a restart. Its node sweeps its table several times.
+const ALONE: Duration = millis(10_000);
 
 /// The last snapshot of a node.
 #[derive(Clone, Default)]
@@ -48,6 +50,12 @@ impl Volume {
     }
 }
 
+/// What a stopped node leaves to the next one on its host.
+struct Host {
+    file: Vec<u8>,
+    skew: i64,
+}
+
 /// Closes all nodes, and starts others from their files. An `old_file` takes the place of one of these.
 pub(super) async fn restart(fleet: &Arc<Fleet>, old_file: Option<Vec<u8>>, random: &mut Random) {
     if old_file.is_some() {
@@ -57,49 +65,54 @@ pub(super) async fn restart(fleet: &Arc<Fleet>, old_file: Option<Vec<u8>>, rando
     fleet.close_for_restart();
     // The longest request, a report, ends within the shorter time.
     sleep(if old_file.is_some() { NIGHT } else { millis(6_000) }).await;
-    let mut files = Vec::new();
+    let mut hosts = Vec::new();
     for pod in fleet.pods() {
         fleet.remove(&pod);
         pod.close().await;
-        files.push(pod.volume.file());
+        hosts.push(Host { file: pod.volume.file(), skew: pod.skew });
     }
-    files.shuffle(random);
+    hosts.shuffle(random);
     if let Some(old_file) = old_file {
-        files[0] = old_file;
+        hosts[0].file = old_file;
     }
-    start_from(fleet, files, random).await;
+    start_on(fleet, hosts, random).await;
 }
 
 pub(super) async fn cut_power(fleet: &Arc<Fleet>, random: &mut Random) {
     fleet.close_for_restart();
-    let mut files = Vec::new();
+    let mut hosts = Vec::new();
     for pod in fleet.pods() {
         fleet.remove(&pod);
         pod.process.vanish();
-        files.push(pod.volume.file());
+        hosts.push(Host { file: pod.volume.file(), skew: pod.skew });
     }
-    start_from(fleet, files, random).await;
+    start_on(fleet, hosts, random).await;
 }
 
-/// Starts a node from each file. The first is ready before the others start.
-async fn start_from(fleet: &Arc<Fleet>, files: Vec<Vec<u8>>, random: &mut Random) {
+/// Starts a node on each host. The first is ready before the others start.
+async fn start_on(fleet: &Arc<Fleet>, mut hosts: Vec<Host>, random: &mut Random) {
     sleep(millis(random.random_range(0..3_000))).await;
-    let hosts: Vec<_> = files.iter().map(|_| fleet.network.process()).collect();
-    let addrs: Vec<_> = hosts.iter().map(Process::addr).collect();
+    hosts.sort_by_key(|host| host.skew == 0);
+    let processes: Vec<_> = hosts.iter().map(|_| fleet.network.process()).collect();
+    let addrs: Vec<_> = processes.iter().map(Process::addr).collect();
     let mut starts = JoinSet::new();
-    for (host, file) in hosts.into_iter().zip(files) {
-        let is_first = host.addr() == addrs[0];
+    for (process, Host { file, skew }) in processes.into_iter().zip(hosts) {
+        process.set_clock_error(skew);
+        let is_first = process.addr() == addrs[0];
         let (fleet, builder) = (Arc::clone(fleet), fleet.builder(addrs.clone()).restore(file));
         let [start, scopes] = [1_000, 3_000].map(|most| millis(random.random_range(0..most)));
         starts.spawn(async move {
             sleep(start).await;
-            let limiter = host.start(builder).await;
+            let limiter = process.start(builder).await;
             sleep(scopes).await;
-            fleet.serve(limiter.clone(), &host, 0).await;
-            probe(&limiter, &host);
+            fleet.serve(limiter.clone(), &process, skew).await;
+            probe(&limiter, &process);
         });
         if is_first {
             starts.join_next().await.expect("a start").expect("the node starts");
+        }
+        if skew != 0 {
+            sleep(ALONE).await;
         }
     }
     starts.join_all().await;

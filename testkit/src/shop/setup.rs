@@ -56,6 +56,7 @@ pub(super) enum Event {
     /// Like `Freeze`, but the wall clock is corrected only later. To the node, that is a step.
     LateThaw,
     /// All nodes are closed, and others start from their snapshots. These create their scopes up to three seconds late.
+    /// A host with a wrong clock gets its own snapshot, and runs alone at first.
     Restart,
     /// Like `Restart`, but all nodes are killed, and only their regular snapshots remain.
     PowerCut,
@@ -114,11 +115,16 @@ impl Setup {
                 (random.random_range(3..=5), 4, vec![Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss])
             }
         };
-        // A wrong clock misdates snapshots, and a second wrong clock could be part of a majority.
+        // A second wrong clock could be part of a majority.
         let has_faults = kinds.contains(&Crash);
         let mut skew = None;
         match random.random_range(0..4) {
-            0 => skew = CLOCK_ERRORS.choose(random).copied(),
+            0 => {
+                skew = CLOCK_ERRORS.choose(random).copied();
+                if has_faults && random.random_bool(0.7) {
+                    kinds.extend([Restart, Restart, Restart, PowerCut]);
+                }
+            }
             1 if has_faults => kinds.extend([Restart, PowerCut, OldVolume, OldVolume]),
             _ if has_faults => kinds.extend([Step, WrongBoot, LateThaw]),
             _ => {}

@@ -5,6 +5,7 @@ mod clients;
 mod frozen;
 mod majorities;
 mod one_wrong;
+mod restarts;
 mod right_clocks;
 
 use std::time::Duration;
