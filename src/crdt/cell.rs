@@ -189,7 +189,7 @@ impl NewPermits {
     ///
     /// `recent` permits are always charged. `missed` permits are skipped if they may be older than the refill time: the
     /// bucket may have regained them, so a charge could cause wrong refusals. The next anti-entropy record corrects the
-    /// bucket instead. See "The two laws" in `docs/proofs.md`.
+    /// bucket instead. See "The two laws" in `docs/internals/proofs.md`.
     pub fn charge(&self, refill_time: Duration) -> u64 {
         let missed = if self.gap <= refill_time { self.missed } else { 0 };
         self.recent.saturating_add(missed)

@@ -28,6 +28,7 @@ mod omitted_quotas;
 mod omitted_starts;
 mod own_quotas;
 mod paths;
+mod problems;
 mod rules;
 mod settings;
 mod sliding_windows;

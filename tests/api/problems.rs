@@ -1,0 +1,18 @@
+//! The guide's table of problems.
+
+#[test]
+fn guide_has_one_row_for_each_problem() {
+    // `ProblemKind` cannot be listed from outside the crate, so this reads its definition.
+    let source = include_str!("../../src/gossip/reports/problem.rs");
+    let definition = source.split_once("\nkinds! {").unwrap().1.split_once("\n}").unwrap().0;
+    let mut kinds: Vec<_> =
+        definition.lines().filter_map(|line| line.split_once(" = \"")?.1.strip_suffix("\",")).collect();
+    assert!(kinds.contains(&peerlimit::health::ProblemKind::NoCounts.as_str()), "{kinds:?}");
+
+    let page = include_str!("../../src/guide/operations.md");
+    let mut rows: Vec<_> =
+        page.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once("` |")?.0)).collect();
+    kinds.sort_unstable();
+    rows.sort_unstable();
+    assert_eq!(rows, kinds);
+}
