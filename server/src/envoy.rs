@@ -17,7 +17,11 @@ pub(crate) struct Service {
 
 impl Limits for Service {
     async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
-        self.decide(request).await.map(|verdict| self.response(&verdict))
+        let mut response = self.response(&self.decide(request).await?);
+        for limit in response.statuses.iter_mut().filter_map(|status| status.current_limit.as_mut()) {
+            escape(&mut limit.name);
+        }
+        Ok(response)
     }
 
     fn note_invalid(&self, error: &dyn Display) {
@@ -54,6 +58,15 @@ impl Service {
             (&self.options.reset_header, closest.duration_until_reset?.seconds),
         ];
         Some(fields.map(|(name, value)| Header { key: name.to_string(), value: value.to_string() }).into())
+    }
+}
+
+/// Prepares a rule's name for Envoy, which copies it between the quotes of a header field as it is.
+fn escape(name: &mut String) {
+    if name.bytes().any(|byte| byte.is_ascii_control() || byte == b'"' || byte == b'\\') {
+        // A block of YAML ends with a line break.
+        let line = name.trim_end_matches('\n').replace(|it: char| it.is_ascii_control(), "?");
+        *name = line.replace('\\', r"\\").replace('"', r#"\""#);
     }
 }
 

@@ -28,6 +28,7 @@ mod long_descriptors;
 #[cfg(target_os = "linux")]
 mod memory;
 mod mostly_local;
+mod names;
 mod operation;
 mod own_limits;
 mod proxies;

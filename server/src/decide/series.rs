@@ -62,7 +62,8 @@ impl Series {
     /// Appends the line of a counter, unless that is 0: files may have many idle rules. `label` is a third label.
     fn write(&self, text: &mut String, name: &str, label: Option<(&str, &str)>, counter: &AtomicU64) {
         let count @ 1.. = counter.load(Relaxed) else { return };
-        let [domain, rule] = [&self.domain, &self.rule].map(|label| sanitize_label_value(label));
+        // `sanitize_label_value` takes a backslash for the start of an escape, so two values could get one label.
+        let [domain, rule] = [&self.domain, &self.rule].map(|label| sanitize_label_value(&label.replace('\\', r"\\")));
         let label = label.map(|(key, value)| format!(",{key}=\"{value}\"")).unwrap_or_default();
         let _infallible = writeln!(text, "{name}{{domain=\"{domain}\",rule=\"{rule}\"{label}}} {count}");
     }

@@ -133,6 +133,49 @@ fn refused_requests_do_not_spend_another_limit() {
 
 #[test]
 #[ignore = "needs envoy"]
+fn a_name_that_ends_with_a_line_break_gives_valid_fields() {
+    let limit = "    unit: day\n    requests_per_unit: 1\n    name: >\n      per client\n";
+    let site = Site::start(
+        Kind::Envoy,
+        &format!("domain: web\ndescriptors:\n- key: {KEY}\n  rate_limit:\n{limit}"),
+        str::to_owned,
+    );
+    let [first, second] = [(); 2].map(|()| curl(site.proxy.address(), "/", &[]));
+    assert_eq!((first.status, second.status), (200, 429));
+    assert!(first.field("x-ratelimit-limit").unwrap().ends_with(r#";name="per client""#), "{first:?}");
+}
+
+#[test]
+#[ignore = "needs envoy"]
+fn only_a_refund_from_the_response_returns_nothing_after_a_refusal() {
+    let start = |amount: &str| {
+        let amount = format!("hits_addend: {{{amount}, is_negative_hits: true}}");
+        let refund = format!("{{actions: [masked_remote_address: {{}}], apply_on_stream_done: true, {amount}}}");
+        Site::start(Kind::Envoy, &daily(KEY, 2), |text| {
+            with_settings(text, &format!("rate_limits: [{ADDRESS}, {refund}]"))
+        })
+    };
+    let used = |site: &Site| site.server.admin(&format!("/counts/web/{KEY}=127.0.0.1%2F32"))["usage"]["used"].clone();
+
+    // Only `/answer` has the field.
+    let site = start("format: '%RESP(x-cost)%'");
+    assert_eq!(site.statuses("/answer", &[]), [200]);
+    eventually("the refund", || used(&site) == 0);
+    assert_eq!(site.statuses("/", &[]), [200, 200]);
+    assert_eq!(site.statuses("/answer", &[]), [429; 20]);
+    assert_eq!(used(&site), 2);
+
+    let site = start("number: 1");
+    let spend = format!(
+        r#"{{"domain":"web","hitsAddend":2,"descriptors":[{{"entries":[{{"key":"{KEY}","value":"127.0.0.1/32"}}]}}]}}"#
+    );
+    assert_eq!(site.server.post("/json", &spend).0, 200);
+    assert_eq!(site.statuses("/", &[]), [429]);
+    eventually("the refund of the refused request", || used(&site) == 1);
+}
+
+#[test]
+#[ignore = "needs envoy"]
 fn retry_after_has_the_longest_wait() {
     let bucket =
         |key, unit| format!("- {{key: {key}, rate_limit: {{unit: {unit}, requests_per_unit: 1, burst: 1}}}}\n");
