@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
 
 mod bans;
+mod bursts;
 mod client;
 #[cfg(target_os = "linux")]
 mod clocks;

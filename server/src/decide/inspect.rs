@@ -71,7 +71,7 @@ impl Decider {
         self.validate(domain, slice::from_ref(descriptor))?;
         let timeout = OWNER_TIMEOUT.max(self.settings.exact_timeout.unwrap_or_default());
         let count = |plan: Arc<Plan>, rule: Option<&Rule>| {
-            let owner = plan.exact(self.exactness_of(rule)).map(|exact| exact.clone().timeout(timeout));
+            let owner = plan.exact(self.settings.exactness_of(rule)).map(|exact| exact.clone().timeout(timeout));
             let owner = owner.transpose().map_err(RequestError::internal)?;
             let key = key(domain, &descriptor.entries, rule.map_or(&[], |rule| &rule.shared));
             Ok(Count { plan, key, owner })

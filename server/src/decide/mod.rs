@@ -1,5 +1,6 @@
 //! The decision on a list of descriptors, for all protocols.
 
+mod applied;
 mod blocking;
 mod count;
 mod debug_log;
@@ -16,7 +17,7 @@ mod verdict;
 use std::{collections::HashSet, fmt::Display, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
-use peerlimit::{Decision, Limiter, OnTimeout, Quota, Reason, Rules, Scope};
+use peerlimit::{Decision, Limiter, OnTimeout, Quota, Rules, Scope};
 use smallvec::SmallVec;
 use tracing::level_filters::LevelFilter;
 
@@ -32,8 +33,9 @@ pub use plans::MAX_OVERRIDES;
 pub use top::{MAX_LISTED, Ranking, Rankings};
 pub use verdict::{Outcome, RequestError, Status, Verdict};
 
+use applied::{Applied, Request};
 use blocking::Blocking;
-use count::Check;
+use count::{Check, Counted, Each};
 use key::{Key, key};
 use matching::Match;
 use plans::{Plan, Plans};
@@ -66,6 +68,16 @@ pub struct Settings {
     pub exact_timeout: Option<Duration>,
     /// What an exact limit does after that time.
     pub on_timeout: OnTimeout,
+}
+
+impl Settings {
+    /// The library's timeout for an exact limit that is not mostly local.
+    const DEFAULT_TIMEOUT: Duration = Duration::from_millis(50);
+
+    /// Returns the exactness of a rule, or of a limit inside a descriptor.
+    fn exactness_of(&self, rule: Option<&Rule>) -> Exactness {
+        rule.map_or_else(|| self.dialect.exactness(None), |rule| rule.exactness)
+    }
 }
 
 /// Decides on requests under rules that can be replaced.
@@ -198,96 +210,67 @@ impl Decider {
             matches.push(Match::new(domain, descriptor, rules, &self.bans));
         }
 
-        let mut statuses = Vec::with_capacity(matches.iter().map(|found| found.rules.len().max(1)).sum());
-        // The rule of each status.
-        let mut rules = SmallVec::<[Option<&Rule>; 2 * FEW]>::new();
-        let mut checks = SmallVec::<[Check<'_>; FEW]>::new();
+        let request = Request { descriptors, hits, settings: &self.settings };
+        let mut applied = Each::new();
         let mut overrides = overrides.iter();
         for (position, (descriptor, found)) in descriptors.iter().zip(&matches).enumerate() {
             let own = descriptor.limit.and_then(|_| overrides.next()?.as_ref());
             for rule in found.rules_in_force(&matches) {
                 let plan = own.or_else(|| Some(&loaded.plans[rule?.limit?]));
-                let is_shadow = rule.is_some_and(|rule| rule.is_shadow);
-                if let Some(plan) = plan
-                    && found.ban_left.is_none()
-                {
-                    let is_quota = self.settings.quota_mode || rule.is_some_and(|rule| rule.is_quota);
-                    checks.push(Check {
-                        position,
-                        index: statuses.len(),
-                        plan,
-                        key: &found.key,
-                        cost: descriptor.cost(hits),
-                        is_refund: descriptor.is_negative_hits,
-                        is_shadow,
-                        exact: plan.exact(self.exactness_of(rule)),
-                        allows_debt: rule.is_some_and(|rule| rule.allows_debt),
-                        // A shadow rule and a refund are never over their limit, so they would be a quota with room.
-                        group: (is_quota && !is_shadow && !descriptor.is_negative_hits)
-                            .then(|| quota_mode::group(descriptors, position)),
-                        decision: None,
-                        counted: 0,
-                    });
-                }
-                rules.push(rule);
-                statuses.push(Status {
-                    position,
-                    outcome: match (found.ban_left, rule) {
-                        (Some(_), _) => Outcome::Banned,
-                        (None, Some(_)) => Outcome::Unlimited,
-                        (None, None) => Outcome::NoRule,
-                    },
-                    limit: plan.map(|plan| plan.limit),
-                    name: rule.map(|rule| Arc::clone(&rule.title)),
-                    is_named: rule.is_some_and(|rule| rule.name.is_some()),
-                    is_shadow: is_shadow || self.settings.shadow_mode,
-                    decision: found.ban_left.map(banned),
-                    quota_group: None,
-                });
+                applied.push(Applied::new(request, position, found, rule, plan.map(Arc::as_ref)));
             }
         }
+        let checks: Each<_> = applied.iter().filter_map(|applied| applied.check.as_ref()).collect();
         let is_banned = matches.iter().any(|found| found.ban_left.is_some());
-        count::count(&mut checks, counting, is_banned).await;
-        for check in &checks {
-            let over = if check.is_shadow { Outcome::Shadowed } else { Outcome::Refused };
-            let status = &mut statuses[check.index];
-            status.outcome = if check.fits() { Outcome::Allowed } else { over };
-            status.decision = check.decision;
-            self.tally_check(&loaded, rules[check.index], check, counting);
-        }
-        if checks.iter().any(|check| check.group.is_some()) {
-            quota_mode::conclude(&checks, &mut statuses);
+        let timeout = self.settings.exact_timeout.unwrap_or(Settings::DEFAULT_TIMEOUT);
+        let counted = count::count(&checks, counting, is_banned, timeout).await;
+
+        let quotas = checks.iter().zip(&counted).map(|(check, counted)| (check.group, !counted.decision.allowed));
+        let are_quotas_spent = quota_mode::are_all_spent(quotas);
+        let mut results = checks.iter().zip(&counted);
+        let mut statuses = Vec::with_capacity(applied.len());
+        for applied in &applied {
+            let result = if applied.check.is_some() { results.next() } else { None };
+            let status = applied.status(result.map(|(_, counted)| counted), are_quotas_spent, &self.settings);
+            self.tally_of(&loaded, applied.rule).series.count(self.outcome_of(&status));
+            if let Some((check, counted)) = result {
+                self.tally_check(&loaded, applied.rule, check, counted, counting);
+            }
+            statuses.push(status);
         }
         if loaded.is_tracking || LevelFilter::current() >= LevelFilter::DEBUG {
-            self.observe(domain, descriptors, hits, &rules, &statuses);
+            self.observe(domain, descriptors, hits, &applied, &statuses);
         }
-        self.conclude(&loaded, &rules, statuses, fault)
+        self.conclude(statuses, fault)
     }
 
     /// Counts a decided check in the metrics of its rule, and warns of a lost cost.
-    fn tally_check(&self, loaded: &Loaded, rule: Option<&Rule>, check: &Check<'_>, counting: Counting) {
+    fn tally_check(
+        &self,
+        loaded: &Loaded,
+        rule: Option<&Rule>,
+        check: &Check<'_>,
+        counted: &Counted,
+        counting: Counting,
+    ) {
         let tally = self.tally_of(loaded, rule);
         if check.is_refund {
-            tally.series.count_refund(check.counted);
+            tally.series.count_refund(counted.permits);
         } else if check.cost == 0 {
             tally.note_check();
         } else {
-            tally.series.count_charge(check.counted);
-            if self.is_near_limit(check) {
+            tally.series.count_charge(counted.permits);
+            if self.is_near_limit(&counted.decision) {
                 tally.series.count_near_limit();
             }
-            if check.cost != 1 && check.has_lost_cost(counting) {
+            if check.cost != 1 && counted.has_lost_cost(check, counting) {
                 tally.note_lost_cost(rule);
             }
         }
     }
 
-    fn exactness_of(&self, rule: Option<&Rule>) -> Exactness {
-        rule.map_or_else(|| self.settings.dialect.exactness(None), |rule| rule.exactness)
-    }
-
-    fn is_near_limit(&self, check: &Check<'_>) -> bool {
-        let Some(Decision { allowed: true, limit, remaining, .. }) = check.decision else { return false };
+    fn is_near_limit(&self, decision: &Decision) -> bool {
+        let Decision { allowed: true, limit, remaining, .. } = *decision else { return false };
         // A limit has 32 bits, so the products fit.
         let threshold = limit * u64::from(self.settings.near_limit_millionths);
         limit.saturating_sub(remaining) * u64::from(MILLION) > threshold
@@ -300,18 +283,18 @@ impl Decider {
         domain: &str,
         descriptors: &[Descriptor],
         hits: u32,
-        rules: &[Option<&Rule>],
+        applied: &[Applied<'_>],
         statuses: &[Status],
     ) {
-        let mut rules = rules.iter();
+        let mut rules = applied.iter().map(|applied| applied.rule);
         for (descriptor, statuses) in descriptors.iter().zip(statuses.chunk_by(Status::has_same_descriptor)) {
             let cost = descriptor.cost(hits);
             let mut is_tracked = false;
             let mut is_over = false;
             for (status, rule) in statuses.iter().zip(&mut rules) {
                 let outcome = self.outcome_of(status);
-                debug_log::decided(domain, descriptor, cost, *rule, status, outcome);
-                is_tracked |= self.tracks(*rule);
+                debug_log::decided(domain, descriptor, cost, rule, status, outcome);
+                is_tracked |= self.tracks(rule);
                 is_over |= outcome.refuses() || outcome == Outcome::Shadowed;
             }
             if is_tracked && !descriptor.is_negative_hits && !descriptor.entries.is_empty() {
@@ -330,16 +313,7 @@ impl Decider {
     }
 
     /// Applies global shadow mode, and counts the request in the metrics.
-    fn conclude(
-        &self,
-        loaded: &Loaded,
-        rules: &[Option<&Rule>],
-        statuses: Vec<Status>,
-        fault: Option<RequestError>,
-    ) -> Result<Verdict, RequestError> {
-        for (rule, status) in rules.iter().zip(&statuses) {
-            self.tally_of(loaded, *rule).series.count(self.outcome_of(status));
-        }
+    fn conclude(&self, statuses: Vec<Status>, fault: Option<RequestError>) -> Result<Verdict, RequestError> {
         let allowed = self.settings.shadow_mode || !statuses.iter().any(|status| status.outcome.refuses());
         if let Some(error) = fault.filter(|_| allowed) {
             return Err(error);
@@ -415,7 +389,7 @@ impl Decider {
     }
 
     /// Appends the metrics of the rules in force, in the text format of Prometheus.
-    pub(crate) fn write_metrics(&self, text: &mut String) {
+    pub fn write_metrics(&self, text: &mut String) {
         let loaded = Arc::clone(&self.loaded.read());
         loaded.series.write(&self.tally.without_rule.series, text);
     }
@@ -429,9 +403,4 @@ impl Decider {
     pub fn repeat_warnings(&self) {
         self.tally.repeat_warnings();
     }
-}
-
-/// Returns the decision on a descriptor whose ban has this time left.
-fn banned(left: Duration) -> Decision {
-    Decision::refuse(1, 0, left, Some(left)).because(Reason::Banned)
 }

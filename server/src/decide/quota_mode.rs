@@ -5,8 +5,6 @@
 
 use crate::proto::{Descriptor, Entry};
 
-use super::{Outcome, Status, count::Check};
-
 /// Descriptors with the same values under these keys are in one group. Envoy AI Gateway sends them.
 const GROUP_KEYS: [&[u8]; 2] = [b"backend_name", b"model_name_override"];
 
@@ -27,24 +25,15 @@ fn model(entries: &[Entry]) -> [&[u8]; 2] {
     GROUP_KEYS.map(|key| entries.iter().rfind(|entry| entry.key == key).map_or(&[][..], |entry| &entry.value))
 }
 
-/// Returns whether the request has groups, and each of them has a check that `is_over`.
-pub(super) fn are_all_spent<'a>(checks: &[Check<'a>], is_over: impl Fn(&Check<'a>) -> bool) -> bool {
+/// Returns whether the request has groups, and each of them is spent. For each of its limits, `limits` has the group,
+/// and whether the request is over that limit.
+pub(super) fn are_all_spent(limits: impl Iterator<Item = (Option<u8>, bool)>) -> bool {
     let mut all = 0_u128;
     let mut spent = 0_u128;
-    for (check, group) in checks.iter().filter_map(|check| Some((check, check.group?))) {
+    for (group, is_over) in limits {
+        let Some(group) = group else { continue };
         all |= 1 << group;
-        spent |= u128::from(is_over(check)) << group;
+        spent |= u128::from(is_over) << group;
     }
     all != 0 && all == spent
-}
-
-/// Keeps the spent quotas from refusing the request, unless all groups are spent.
-#[cold]
-pub(super) fn conclude(checks: &[Check<'_>], statuses: &mut [Status]) {
-    let is_refused = are_all_spent(checks, Check::is_over);
-    for check in checks.iter().filter(|check| check.group.is_some() && check.is_over()) {
-        let status = &mut statuses[check.index];
-        status.quota_group = check.group;
-        status.outcome = if is_refused { Outcome::Refused } else { Outcome::QuotaSpent };
-    }
 }

@@ -1,0 +1,115 @@
+//! The joint decision of several limits: they count a request only if it passes.
+
+use peerlimit::{Ask, Decision, RateLimiter as _, Reservation, Scope};
+
+use crate::decide::quota_mode;
+
+use super::{Check, Each, order};
+
+/// The decisions of all limits on a request.
+pub(super) struct Answers {
+    /// A limit that a refusal has skipped describes this instance's copy of its count.
+    pub(super) decisions: Each<Decision>,
+    pub(super) is_admitted: bool,
+}
+
+/// Asks the limits whose `decisions` are missing. `was_refused` tells whether something else refuses the request.
+pub(super) async fn ask(checks: &[&Check<'_>], mut decisions: Each<Option<Decision>>, was_refused: bool) -> Answers {
+    let is_admitted = if checks.iter().any(|check| check.must_reserve()) {
+        Box::pin(ask_in_turn(checks, &mut decisions, was_refused)).await
+    } else {
+        !was_refused && !is_refused(checks, &decisions) && decide_together(checks, &mut decisions)
+    };
+    let decisions = checks.iter().zip(&decisions).map(|(check, known)| known.unwrap_or_else(|| check.peek())).collect();
+    Answers { decisions, is_admitted }
+}
+
+/// Returns whether these decisions refuse the request, whatever the missing ones are.
+pub(super) fn is_refused(checks: &[&Check<'_>], decisions: &[Option<Decision>]) -> bool {
+    let is_over = |decision: &Option<Decision>| decision.as_ref().is_some_and(|decision| !decision.allowed);
+    let limits = || checks.iter().zip(decisions).map(|(check, decision)| (check.group, is_over(decision)));
+    limits().any(|(group, is_over)| is_over && group.is_none()) || quota_mode::are_all_spent(limits())
+}
+
+/// Asks one limit after the other, and returns whether the request passes. If not, no limit keeps its cost.
+async fn ask_in_turn(checks: &[&Check<'_>], decisions: &mut [Option<Decision>], was_refused: bool) -> bool {
+    // A request that this instance can refuse needs no round trip, and no refund.
+    for (check, decision) in checks.iter().zip(&mut *decisions) {
+        if decision.is_none() && check.exact.is_none() {
+            check.apply_quota();
+            // The refusal is kept: a later peek may find a new permit, and the request would then pass uncounted.
+            *decision = Some(check.peek()).filter(|decision| !decision.allowed);
+        }
+    }
+    if was_refused || is_refused(checks, decisions) {
+        return false;
+    }
+
+    let mut held = Held::default();
+    let mut is_admitted = true;
+    for at in order::reservations(checks, decisions) {
+        let (decision, reservation) = checks[at].reserve(checks[at].cost).await;
+        decisions[at] = Some(decision);
+        if decision.allowed {
+            held.0.extend(reservation.map(|reservation| (at, reservation)));
+        } else if is_refused(checks, decisions) {
+            is_admitted = false;
+            break;
+        }
+    }
+    if is_admitted && decide_together(checks, decisions) {
+        held.keep();
+        return true;
+    }
+
+    // These decisions date from before the refund.
+    for (at, _) in &held.0 {
+        if let Some(decision) = &mut decisions[*at] {
+            decision.remaining += checks[*at].cost;
+        }
+    }
+    held.refund().await;
+    false
+}
+
+/// Decides on the undecided checks at one instant, and returns whether all admit the request. If not, none counts it.
+fn decide_together(checks: &[&Check<'_>], decisions: &mut [Option<Decision>]) -> bool {
+    // A single decision takes a third of the instructions.
+    if let ([check], [decision @ None]) = (checks, &mut *decisions) {
+        return decision.insert(check.plan.local.check_n(check.key, check.cost)).allowed;
+    }
+    let undecided = checks.iter().zip(decisions).filter(|(_, decision)| decision.is_none());
+    let mut asks: Each<_> =
+        undecided.map(|(check, decision)| Ask::new(&check.plan.local, check.key, check.cost, 0, decision)).collect();
+    let is_decided = Scope::decide_all_now(&mut asks);
+    debug_assert!(is_decided || asks.is_empty(), "all scopes belong to one limiter");
+    asks.iter().all(|ask| ask.answer.is_some_and(|decision| decision.allowed))
+}
+
+/// The reservations of a request that still waits for other limits, each with the index of its check.
+///
+/// A drop refunds them, because a caller that has left gets no admission.
+#[derive(Default)]
+struct Held(Each<(usize, Reservation)>);
+
+impl Held {
+    fn keep(mut self) {
+        self.0.clear();
+    }
+
+    /// Starts all refunds, and waits for them: the client's next request must find these permits.
+    async fn refund(self) {
+        let refunds: Each<_> = self.0.iter().map(|(_, reservation)| reservation.settle(0)).collect();
+        for refund in refunds {
+            refund.await;
+        }
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        for (_, reservation) in &self.0 {
+            reservation.set_cost_if_dropped(0);
+        }
+    }
+}
