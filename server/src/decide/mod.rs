@@ -4,6 +4,7 @@ mod applied;
 mod blocking;
 mod count;
 mod debug_log;
+mod holds;
 mod inspect;
 mod key;
 mod matching;

@@ -29,7 +29,7 @@ use crate::{
     rules::{Exactness, MAX_PLANS},
 };
 
-use super::{RequestError, Settings};
+use super::{RequestError, Settings, holds::Holds};
 
 /// The most different limits inside descriptors that need a plan, and are in use at one time.
 pub const MAX_OVERRIDES: usize = 500;
@@ -49,11 +49,12 @@ pub(super) struct Plan {
     exact: Exact,
     /// Created on demand, because it turns on recalls in the whole scope.
     mostly_local: OnceLock<Box<Exact>>,
+    pub(super) holds: Holds,
 }
 
 impl Plan {
     fn new(limit: Limit, local: Scope, exact: Exact) -> Arc<Self> {
-        Arc::new(Self { limit, local, exact, mostly_local: OnceLock::new() })
+        Arc::new(Self { limit, local, exact, mostly_local: OnceLock::new(), holds: Holds::default() })
     }
 
     /// Returns the handle that may ask the owner of a key, or `None` for an ordinary limit. All handles share the counts.

@@ -99,7 +99,32 @@ async fn short_approximate_limit_protects_an_exact_month() {
         cluster.pause_peers(PAUSE);
         let verdicts = cluster.burst(1, &vec![request(keys, value, 3); 100], AdmittedOrOver).await;
         assert_eq!((admitted(&verdicts), cluster.used("month", value).await), (1, 3), "{keys:?}");
+        // Once the admitted call holds no permits any more, a refusal uses up the rest.
+        assert_eq!(admitted(&cluster.burst(1, &[request(keys, value, 3)], AdmittedOrOver).await), 0);
         assert_eq!(cluster.used("short", value).await, 5);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_permits_let_no_refusal_use_up_an_approximate_limit() {
+    let cluster = start(&[
+        "key: team, rate_limit: {unit: month, requests_per_unit: 1800, exact: true}",
+        "key: user, rate_limit: {unit: month, requests_per_unit: 1000}",
+    ])
+    .await;
+    // The owner answers in time, and then not at all.
+    for (first_user, pause, winners) in [(0, PAUSE, 3), (8, 2 * TIMEOUT, 0)] {
+        let team = request(&["team"], cluster.value_owned_by(Owner::Peer, &["team"]).await, 600);
+        cluster.counts(0, &team[0]).await[0].reset().await.unwrap();
+        settle().await;
+        let users = first_user..first_user + 8;
+        let calls = users.clone().flat_map(|user| vec![[team.clone(), request(&["user"], user, 600)].concat(); 2]);
+        cluster.pause_peers(pause);
+        let verdicts = cluster.burst(1, &calls.collect::<Vec<_>>(), AdmittedOrOver).await;
+        assert_eq!(admitted(&verdicts), winners);
+        for (user, verdicts) in users.zip(verdicts.chunks(2)) {
+            assert_eq!(cluster.used("user", user).await, 600 * admitted(verdicts), "{pause:?}");
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use peerlimit::{Ask, Decision, RateLimiter as _, Reservation, Scope};
 
-use crate::decide::quota_mode;
+use crate::decide::{holds::Hold, quota_mode};
 
 use super::{Check, Each, order};
 
@@ -48,10 +48,13 @@ async fn ask_in_turn(checks: &[&Check<'_>], decisions: &mut [Option<Decision>], 
     let mut held = Held::default();
     let mut is_admitted = true;
     for at in order::reservations(checks, decisions) {
-        let (decision, reservation) = checks[at].reserve(checks[at].cost).await;
+        let check = checks[at];
+        // It precedes the reservation, so that no other thread sees the permits without it.
+        let hold = check.exact.is_none().then(|| check.plan.holds.note(check.key));
+        let (decision, reservation) = check.reserve(check.cost).await;
         decisions[at] = Some(decision);
         if decision.allowed {
-            held.0.extend(reservation.map(|reservation| (at, reservation)));
+            held.0.extend(reservation.map(|reservation| Passed { at, reservation, _hold: hold }));
         } else if is_refused(checks, decisions) {
             is_admitted = false;
             break;
@@ -63,7 +66,7 @@ async fn ask_in_turn(checks: &[&Check<'_>], decisions: &mut [Option<Decision>], 
     }
 
     // These decisions date from before the refund.
-    for (at, _) in &held.0 {
+    for Passed { at, .. } in &held.0 {
         if let Some(decision) = &mut decisions[*at] {
             decision.remaining += checks[*at].cost;
         }
@@ -86,30 +89,39 @@ fn decide_together(checks: &[&Check<'_>], decisions: &mut [Option<Decision>]) ->
     asks.iter().all(|ask| ask.answer.is_some_and(|decision| decision.allowed))
 }
 
-/// The reservations of a request that still waits for other limits, each with the index of its check.
+/// A limit that has admitted a request.
+struct Passed<'a> {
+    /// The index of its check.
+    at: usize,
+    reservation: Reservation,
+    /// It is dropped after the reservation.
+    _hold: Option<Hold<'a>>,
+}
+
+/// The permits of a request that still waits for other limits.
 ///
 /// A drop refunds them, because a caller that has left gets no admission.
 #[derive(Default)]
-struct Held(Each<(usize, Reservation)>);
+struct Held<'a>(Each<Passed<'a>>);
 
-impl Held {
+impl Held<'_> {
     fn keep(mut self) {
         self.0.clear();
     }
 
     /// Starts all refunds, and waits for them: the client's next request must find these permits.
     async fn refund(self) {
-        let refunds: Each<_> = self.0.iter().map(|(_, reservation)| reservation.settle(0)).collect();
+        let refunds: Each<_> = self.0.iter().map(|passed| passed.reservation.settle(0)).collect();
         for refund in refunds {
             refund.await;
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for Held<'_> {
     fn drop(&mut self) {
-        for (_, reservation) in &self.0 {
-            reservation.set_cost_if_dropped(0);
+        for passed in &self.0 {
+            passed.reservation.set_cost_if_dropped(0);
         }
     }
 }

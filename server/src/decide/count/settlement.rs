@@ -21,7 +21,9 @@ pub(super) async fn count_alone(check: &Check<'_>) -> Counted {
 /// Charges a cost that did not fit: all of it if the rule allows debt, and else the permits that are left.
 pub(super) async fn count_refusal(check: &Check<'_>, mut refusal: Decision) -> Counted {
     let is_over = matches!(refusal.reason(), Some(Reason::OverQuota | Reason::CostAboveBurst));
-    if !is_over || (refusal.remaining == 0 && !check.allows_debt) {
+    // Held permits may be all that the cost lacks, and the rest would stay charged after their refund.
+    let has_rest = || refusal.remaining != 0 && !check.plan.holds.has(check.key);
+    if !is_over || !(check.allows_debt || has_rest()) {
         return Counted { decision: refusal, permits: 0 };
     }
     let (state, permits) = if check.allows_debt {
@@ -31,7 +33,7 @@ pub(super) async fn count_refusal(check: &Check<'_>, mut refusal: Decision) -> C
     };
     refusal.reset_after = state.reset_after;
     refusal.retry_after = refusal.retry_after.max(check.peek().retry_after);
-    refusal.remaining = 0;
+    refusal.remaining = state.remaining;
     Counted { decision: refusal, permits }
 }
 
@@ -43,7 +45,7 @@ async fn use_up(check: &Check<'_>, rest: u64) -> (Decision, u64) {
     let mut permits = rest;
     let mut attempts = 0;
     loop {
-        let (state, reservation) = check.reserve(permits).await;
+        let (mut state, reservation) = check.reserve(permits).await;
         attempts += 1;
         if state.allowed {
             // If the cost fits by now, other requests have only held the missing permits, and the limit has room.
@@ -51,6 +53,7 @@ async fn use_up(check: &Check<'_>, rest: u64) -> (Decision, u64) {
                 && let Some(reservation) = reservation
             {
                 reservation.settle(0).await;
+                state.remaining += permits;
                 return (state, 0);
             }
             return (state, permits);
@@ -87,8 +90,9 @@ impl Counted {
             _ if self.permits == check.cost => false,
             Counting::Admitted => true,
             _ if check.allows_debt => false,
+            _ if self.decision.allowed || self.decision.remaining != 0 => true,
             // Other windows that refuse a cost stay spent until their end, where a debt would end too.
-            _ => self.decision.allowed || check.plan.limit.burst.is_some() || check.plan.limit.is_sliding(),
+            _ => check.plan.limit.burst.is_some() || check.plan.limit.is_sliding(),
         }
     }
 }
