@@ -119,7 +119,7 @@ fn wait_that_finds_its_permit_starts_no_thread() {
 
 #[test]
 #[ignore = "measures a rate in real time"]
-fn three_nodes_without_tokio_share_the_rate_in_equal_parts() {
+fn weekly_three_nodes_without_tokio_share_the_rate_in_equal_parts() {
     const RATE: u32 = 5;
     const MAILS: u32 = 90;
     in_own_process(|| {
