@@ -404,7 +404,7 @@ impl Builder {
     /// From 100 ms to ten minutes. Default: 3 s.
     ///
     /// A member that is cut off for up to this time stays a member. A shorter time ends the refusals after a crash
-    /// sooner, but lets a shorter cut [split the cluster](crate::guide::exact#short-cuts).
+    /// sooner, but lets a shorter cut [split the cluster](crate::guide::exact#brief-network-faults).
     pub fn suspicion_timeout(mut self, timeout: Duration) -> Self {
         self.pace.suspicion_timeout = timeout;
         self
