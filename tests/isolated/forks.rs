@@ -3,6 +3,7 @@
 use std::{
     fs,
     panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, Barrier},
     time::Duration,
 };
 
@@ -92,6 +93,25 @@ fn child_of_a_node_on_a_thread_awaits_no_counts() {
             assert_eq!(node.wait_for_counts_blocking(), peerlimit::CountsStatus::Awaited);
             node.close_blocking();
         });
+    });
+}
+
+#[test]
+fn child_waits_without_the_timers_of_its_node() {
+    in_own_process(|| {
+        let driving = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let node = driving.block_on(builder().start()).unwrap();
+        let paced = node.scope("paced", Quota::every(Duration::from_millis(50)).burst(1));
+        // The only worker is kept from the driver, which thus holds no lock during the fork.
+        let fork = Arc::new(Barrier::new(2));
+        let worker = Arc::clone(&fork);
+        driving.spawn(async move { [worker.wait(), worker.wait()] });
+        fork.wait();
+        let waited = catch_unwind(AssertUnwindSafe(|| {
+            in_fork(paced, |paced| (0..3).for_each(|_| paced.until_ready_blocking("smtp").unwrap()))
+        }));
+        fork.wait();
+        assert!(waited.is_ok());
     });
 }
 

@@ -2,7 +2,11 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+        mpsc,
+    },
     task::{Context, Poll, Wake, Waker},
     thread::{self, Thread},
     time::{Duration, Instant},
@@ -91,6 +95,65 @@ fn blocking_wait_ends_on_the_only_thread_of_a_runtime() {
 }
 
 #[test]
+fn caller_that_finds_its_permit_does_not_overtake_a_node_in_line() {
+    let nodes = three_nodes(Quota::per_day(10));
+    let waits: [fn(&Limiter, &str); 2] =
+        [|node, key| node.until_ready_blocking(key).unwrap(), |node, key| block_on(node.until_ready(key)).unwrap()];
+    let keys = AtomicU32::new(0);
+    for wait in waits {
+        // A caller rightly goes on without a turn if a busy machine delays the owner.
+        eventually("the cheap call stays behind the costly one", || {
+            let key = keys.fetch_add(1, Relaxed).to_string();
+            assert!(nodes[0].check_n(&key, 7).allowed);
+            eventually("all nodes have the count", || nodes.iter().all(|node| node.usage(&key).used == 7));
+            thread::scope(|threads| {
+                threads.spawn(|| block_on(nodes[1].until_ready_n(&key, 8, Wait::FOREVER)).unwrap());
+                thread::sleep(4 * GAP);
+                let cheap = threads.spawn(|| wait(&nodes[0], &key));
+                thread::sleep(10 * GAP);
+                let is_behind = !cheap.is_finished();
+                nodes[0].default_scope().refund(&key, 7);
+                is_behind
+            })
+        });
+    }
+}
+
+#[test]
+fn wait_outlasts_the_runtime_of_its_node() {
+    assert_ends(|| {
+        let builder = || Limiter::builder(Quota::per_day(1)).bind(own_address());
+        let outlasts = |node: Limiter, end: &mut dyn FnMut(&Limiter)| {
+            assert!(node.allow("smtp"));
+            thread::scope(|threads| {
+                threads.spawn(|| node.until_ready_blocking("smtp").unwrap());
+                thread::sleep(GAP);
+                end(&node);
+                node.default_scope().refund("smtp", 1);
+            });
+            let paced = node.scope("paced", PACED);
+            (0..3).for_each(|_| block_on(paced.until_ready("smtp")).unwrap());
+        };
+        outlasts(builder().start_on_thread().unwrap(), &mut |node| node.close_blocking());
+
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let node = runtime.block_on(builder().start()).unwrap();
+        let mut runtime = Some(runtime);
+        outlasts(node, &mut |_| drop(runtime.take()));
+    });
+}
+
+#[test]
+fn blocking_wait_ends_on_the_only_worker_of_its_node() {
+    assert_ends(|| {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let node = runtime.block_on(Limiter::builder(PACED).bind(own_address()).start()).unwrap();
+        let waits = runtime.spawn(async move { (0..3).for_each(|_| node.until_ready_blocking("smtp").unwrap()) });
+        runtime.block_on(waits).unwrap();
+    });
+}
+
+#[test]
 #[cfg(target_os = "linux")]
 fn wait_that_finds_its_permit_starts_no_thread() {
     let has_thread = || {
@@ -100,7 +163,7 @@ fn wait_that_finds_its_permit_starts_no_thread() {
         threads.any(|thread| name(thread.unwrap()) == "peerlimit-tasks\n")
     };
     in_own_process(|| {
-        // So few permits are scarce: on tokio, each of these callers would take a turn.
+        // So few permits are scarce: on the node, these callers take turns.
         let nodes = three_nodes(Quota::per_day(7));
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         for limiter in [&Limiter::local(Quota::per_day(7)), &nodes[0]] {
@@ -120,6 +183,18 @@ fn wait_that_finds_its_permit_starts_no_thread() {
 #[test]
 #[ignore = "measures a rate in real time"]
 fn weekly_three_nodes_without_tokio_share_the_rate_in_equal_parts() {
+    assert_equal_parts([30, 30, 30]);
+}
+
+/// The first node returns just when the next permit is there.
+#[test]
+#[ignore = "measures a rate in real time"]
+fn weekly_three_nodes_without_tokio_get_equal_parts_despite_uneven_work() {
+    assert_equal_parts([200, 0, 0]);
+}
+
+/// Lets three nodes send mails, each of which takes its node this many milliseconds.
+fn assert_equal_parts(work: [u64; 3]) {
     const RATE: u32 = 5;
     const MAILS: u32 = 90;
     in_own_process(|| {
@@ -131,7 +206,7 @@ fn weekly_three_nodes_without_tokio_share_the_rate_in_equal_parts() {
                 let wait =
                     || if index == 0 { node.until_ready_blocking("smtp") } else { block_on(node.until_ready("smtp")) };
                 while wait().is_ok() && sender.send((index, Instant::now())).is_ok() {
-                    thread::sleep(Duration::from_millis(30));
+                    thread::sleep(Duration::from_millis(work[index]));
                 }
             });
         }

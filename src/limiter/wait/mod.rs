@@ -85,11 +85,6 @@ impl Scope {
     /// Blocks the thread until a request for `key` is admitted in this scope. See
     /// [`Limiter::until_ready_blocking`](super::Limiter::until_ready_blocking).
     pub fn until_ready_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
-        let key = key.as_ref();
-        // A caller that finds its permit needs no timer, and so starts no thread.
-        if !self.shared().wait_queues.is_awaited(self.spec.digest(key)) && self.try_admit(key, 1).allowed {
-            return Ok(());
-        }
         let mut waited = Ok(());
         block_on_with_timers(async { waited = self.until_ready(key).await });
         waited
@@ -123,8 +118,9 @@ impl Limiter {
     /// [take turns](crate::guide::waiting#turns). Calls to [`check`](Self::check) bypass this queue. Dropping the
     /// future consumes nothing. Later callers overtake a future that is no longer polled.
     ///
-    /// Any executor can await the call. Outside of tokio, the first caller that has to wait starts one thread for the
-    /// timers of the process.
+    /// Any executor can await the call. Outside of tokio, the timers run on the node's own thread, or on its
+    /// multi-threaded runtime. If there is neither, or the node has not run for four seconds, the first caller that
+    /// has to wait for permits or a turn starts one thread for the timers of the process.
     ///
     /// ```
     /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
@@ -144,16 +140,20 @@ impl Limiter {
     ///
     /// # Panics
     ///
-    /// Panics if the caller has to wait for permits or a turn on a tokio runtime without timers. Outside of tokio,
-    /// panics if the system refuses to start the thread for the timers.
+    /// Panics if the caller has to wait for permits or a turn on a tokio runtime that has no timers, or that shuts
+    /// down meanwhile, as it can during `spawn_blocking`. Outside of tokio, panics if the system refuses to start the
+    /// thread for the timers.
     #[doc(alias = "until_key_ready")]
     pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
         self.default.until_ready(key).await
     }
 
     /// Like [`until_ready`](Self::until_ready), but blocks the thread, and needs no executor. The limiter must be local,
-    /// or a node [on its own thread](super::Builder::start_on_thread). For a cost, a timeout or an exact scope, pass the
-    /// async call to the `block_on` of any executor.
+    /// or a node [on its own thread](super::Builder::start_on_thread).
+    ///
+    /// For a cost, a timeout or an exact scope, pass the async call to the `block_on` of any executor, but **only outside
+    /// of tokio**. In the context of a tokio runtime, that call uses the runtime's timers. It hangs if no other thread
+    /// drives the runtime, and panics in `spawn_blocking` if the runtime shuts down.
     ///
     /// In async code, call `until_ready`. This call would stall the other tasks of its thread, and a
     /// [paused clock](crate::Clock::tokio) would never advance.
@@ -175,7 +175,8 @@ impl Limiter {
     ///
     /// # Panics
     ///
-    /// Panics if the caller has to wait, and the system refuses to start the thread for the timers.
+    /// Panics if the caller has to wait, and the system refuses to start the thread for the timers. With
+    /// [`Clock::tokio`](crate::Clock::tokio), it panics instead if that clock's runtime has no timers, or has shut down.
     pub fn until_ready_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
         self.default.until_ready_blocking(key)
     }

@@ -136,11 +136,11 @@ async fn costly_call_keeps_its_place_while_a_sliding_window_refills() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn caller_with_many_permits_or_no_runtime_takes_no_turn() {
+async fn caller_takes_a_turn_only_for_scarce_permits_even_without_a_runtime() {
     let [node, _peer] = cluster(Quota::per_calendar(1_000_000, Window::Year)).await;
     let first_poll = || pin!(node.until_ready("api")).poll(&mut Context::from_waker(Waker::noop()));
     assert!(node.check_n("api", 600_000).allowed);
     assert_eq!(first_poll(), Poll::Ready(Ok(())));
     assert!(node.check_n("api", 399_990).allowed);
-    assert_eq!(thread::scope(|threads| threads.spawn(first_poll).join().unwrap()), Poll::Ready(Ok(())));
+    assert_eq!(thread::scope(|threads| threads.spawn(first_poll).join().unwrap()), Poll::Pending);
 }
