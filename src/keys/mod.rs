@@ -40,6 +40,9 @@ pub fn addr(client: IpAddr) -> Vec<u8> {
 /// Providers often assign a /56 or a /48, whose customer has 256 or 65,536 keys under `addr`. With fewer bits,
 /// unrelated clients may share a key.
 ///
+/// As with `addr`, a translated IPv4 client keeps its own key, whatever `bits` is. In `64:ff9b:1::/48`, where the
+/// position of the IPv4 address is unknown, all 128 bits count.
+///
 /// ```
 /// use peerlimit::keys;
 ///

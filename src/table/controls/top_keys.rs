@@ -22,7 +22,7 @@ impl TopKey {
     /// Returns the number of permits that this node has refused since the key last entered the list.
     ///
     /// Use it to find the keys that are limited. `asked - admitted` also includes [`uncertain`](Self::uncertain), which
-    /// other keys have requested.
+    /// other keys have requested. In [shadow mode](crate::Scope::set_shadow), the quota refuses nothing, so this is 0.
     #[must_use]
     pub const fn refused(&self) -> u64 {
         self.asked.saturating_sub(self.uncertain).saturating_sub(self.admitted)

@@ -197,6 +197,20 @@ async fn spent_account_admits_only_its_known_devices_which_have_five_guesses() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn devices_of_two_users_may_have_the_same_id() {
+    let fleet = Fleet::start().await;
+    assert_eq!(guesses(&fleet, SECOND, (0..9).map(|_| on_device(login(ATTACKER, "eve", "guess"), "eve"))).await, 5);
+    assert_eq!(fleet.status(on_device(login(OFFICE, "ann", "secret"), "ann")).await, 204);
+}
+
+#[tokio::test(start_paused = true)]
+async fn device_is_known_under_any_spelling_of_its_name() {
+    let fleet = Fleet::start().await;
+    assert_eq!(guesses(&fleet, SECOND, (0..9).map(|_| login(OFFICE, "ann", "old"))).await, 5);
+    assert_eq!(fleet.status(on_device(login(OFFICE, "Ann", "secret"), "Ann")).await, 204);
+}
+
+#[tokio::test(start_paused = true)]
 #[ignore = "takes seconds of CPU time"]
 async fn twelve_networks_keep_an_account_locked_and_nine_do_not() {
     let fleet = Fleet::start().await;

@@ -43,10 +43,11 @@ impl Logins {
         if !decision.allowed {
             return refused(decision);
         }
-        let name = name.trim().to_lowercase();
+        let normalise = |name: &str| name.trim().to_lowercase();
+        let name = normalise(name);
         let limits = match device {
-            Some(known) if known.name == name => {
-                vec![(&self.devices, keys::number(known.id))]
+            Some(known) if normalise(&known.name) == name => {
+                vec![(&self.devices, keys::parts([&name, &known.id.to_string()]))]
             }
             _ => vec![
                 (&self.networks, network.clone()), // first, because it bounds invented names
