@@ -150,7 +150,7 @@ impl Table {
         true
     }
 
-    /// Keeps the window of a restored count for an hour, even if no known clock is in that window.
+    /// Keeps the window of a restored count for up to an hour, even if no known clock is in that window.
     pub fn hold_window(&self, kind: &BucketKind, digest: Digest, now: Timestamp) {
         if kind.own.is_some_and(|own| !own.quota.is_token_bucket()) {
             self.calendar.hold_window(digest.window(), now);

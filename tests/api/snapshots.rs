@@ -1,5 +1,6 @@
 //! Snapshots through the public API: what is restored.
 
+mod ended_windows;
 mod files;
 mod format;
 mod idle;

@@ -3,31 +3,33 @@
 //! A snapshot has the date of its host's clock. If that clock was outvoted, the node has chosen its windows by a time
 //! that the snapshot lacks, and that only the next vote brings back.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::bucket::{Timestamp, Window};
 
+/// For the kind and the expiry of each window, the time until which it keeps its counts.
 #[derive(Debug, Default)]
-pub(super) struct RestoredWindows {
-    /// The kind and the expiry of each window.
-    windows: BTreeSet<(Window, i64)>,
-    until: Timestamp,
-}
+pub(super) struct RestoredWindows(BTreeMap<(Window, i64), Timestamp>);
 
 impl RestoredWindows {
     /// Enough for fixed windows of a year that end in each of its hours.
     const MAX: usize = 16_384;
-    /// For how long the windows keep their counts.
+    /// The longest time for which a window keeps its counts.
     const TTL: Duration = Duration::from_secs(60 * 60);
 
-    pub(super) fn add(&mut self, kind: Window, expiry: i64, now: Timestamp) {
-        if self.windows.len() < Self::MAX {
-            self.windows.insert((kind, expiry));
+    /// Adds a window whose counts last for at most `lifetime`. By then, they have ended by any clock.
+    ///
+    /// A node with a right clock saves ended windows too. A longer hold would pass them on from restart to restart.
+    pub(super) fn add(&mut self, kind: Window, expiry: i64, lifetime: Duration, now: Timestamp) {
+        let until = now.saturating_add(lifetime.min(Self::TTL));
+        if let Some(held) = self.0.get_mut(&(kind, expiry)) {
+            *held = until.max(*held);
+        } else if self.0.len() < Self::MAX {
+            self.0.insert((kind, expiry), until);
         }
-        self.until = now.saturating_add(Self::TTL);
     }
 
     pub(super) fn holds(&self, kind: Window, expiry: i64, now: Timestamp) -> bool {
-        now < self.until && self.windows.contains(&(kind, expiry))
+        self.0.get(&(kind, expiry)).is_some_and(|until| now < *until)
     }
 }
