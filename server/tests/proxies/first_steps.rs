@@ -104,6 +104,26 @@ impl Host {
     }
 }
 
+#[test]
+#[cfg(unix)]
+fn copying_our_files_again_replaces_the_copies() {
+    for (kind, copy) in [
+        (Kind::Nginx, "peerlimit/nginx-login-server.conf"),
+        (Kind::Caddy, "peerlimit/peerlimit.caddy"),
+        (Kind::Traefik, "dynamic/peerlimit.yaml"),
+    ] {
+        let folder = Folder::new();
+        let path = folder.path().join(copy);
+        let [first, second] = [(); 2].map(|()| {
+            shell_in(kind, &folder, printed(&format!("{kind:?}-copy.sh").to_lowercase()));
+            let content = fs::read_to_string(&path).unwrap();
+            fs::write(&path, "outdated").unwrap();
+            content
+        });
+        assert_eq!(second, first, "{kind:?}");
+    }
+}
+
 /// Returns the statuses of the page's eleven searches.
 fn search(proxy: &Proxy) -> String {
     shell(&replaced(printed("search.sh"), "127.0.0.1:8000", &proxy.address().to_string()))

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use super::{
     Site,
-    configs::{printed, read, replaced},
+    configs::{file, printed, read, replaced},
     daily,
     programs::{Kind, Port},
     users::with_limit_by_user,
@@ -48,8 +48,8 @@ fn assert_refuses_calls(kind: Kind, site: &Site, address: SocketAddr) {
     let refused = send(address, "POST", GRPC);
     let code = Status::from_header_map(refused.headers()).map(|status| status.code());
     assert_eq!((code, *refused.body()), (Some(Code::ResourceExhausted), true), "{kind:?}: {refused:?}");
-    // Some clients read the code only with the status 200.
-    assert_eq!(refused.status(), if kind == Kind::Traefik { 429 } else { 200 });
+    // A gateway that asks this site for a login would take a 200 for a success.
+    assert_eq!(refused.status(), 429, "{kind:?}");
     assert!(refused.headers().get_all("content-type").iter().eq(["application/grpc"]), "{kind:?}: {refused:?}");
     assert!(["retry-after", "ratelimit"].iter().all(|name| refused.headers().contains_key(*name)), "{refused:?}");
 
@@ -91,15 +91,27 @@ fn traefik_refuses_a_call_as_resource_exhausted() {
     refuses_calls(Kind::Traefik);
 }
 
-/// Users have copied these files from 0.1.13.
 #[test]
-#[ignore = "needs nginx and caddy"]
-fn former_files_still_refuse_calls() {
-    for (kind, name) in [(Kind::Nginx, "nginx-login-server.conf"), (Kind::Caddy, "peerlimit.caddy")] {
-        let [current, former] = ["examples/proxies", "tests/proxies/former"].map(|at| read(&format!("{at}/{name}")));
-        let port = Port::reserve();
-        let (site, address) = start(kind, &port, &daily("remote_address", 1), |text| replaced(text, &current, &former));
-        assert_eq!([(); 2].map(|()| send(address, "POST", GRPC).status()), [200, 429], "{kind:?}");
-        assert_eq!(site.statuses("/", &[]), [429], "{kind:?}");
-    }
+#[ignore = "needs nginx"]
+fn nginx_lets_a_site_choose_the_type_of_its_refusals() {
+    let own = "default_type application/json;\nif ($http_accept = application/json) { return 429 '{}'; }\n";
+    let port = Port::reserve();
+    let edit = |text: &str| text.to_owned() + &file("peerlimit/refusal-json.conf", own);
+    let (site, address) = start(Kind::Nginx, &port, &daily("remote_address", 1), edit);
+    assert_refuses_calls(Kind::Nginx, &site, address);
+    let reply = curl(site.proxy.address(), "/", &["--header", "Accept: application/json"]);
+    assert_eq!((reply.status, reply.field("content-type"), &*reply.body), (429, Some("application/json"), "{}"));
+}
+
+/// Users have copied this file from 0.1.13.
+#[test]
+#[ignore = "needs nginx"]
+fn the_former_file_for_nginx_still_refuses_calls() {
+    let [current, former] =
+        ["examples/proxies", "tests/proxies/former"].map(|at| read(&format!("{at}/nginx-login-server.conf")));
+    let port = Port::reserve();
+    let edit = |text: &str| replaced(text, &current, &former);
+    let (site, address) = start(Kind::Nginx, &port, &daily("remote_address", 1), edit);
+    assert_eq!([(); 2].map(|()| send(address, "POST", GRPC).status()), [200, 429]);
+    assert_eq!(site.statuses("/", &[]), [429]);
 }
