@@ -96,8 +96,13 @@ fn unusable_sockets_stop_the_start() {
     let mut two = activated(&folder, TcpListener::bind("127.0.0.1:0").unwrap());
     two.env("LISTEN_FDS", "2");
     let datagrams = activated(&folder, UdpSocket::bind("127.0.0.1:0").unwrap());
-    for (mut command, cause) in [(two, "passed 2 sockets, must pass at most 1"), (datagrams, "not a valid tcp socket")]
-    {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let connected = activated(&folder, connect(listener.local_addr().unwrap()));
+    let mut cases = vec![(two, "passed 2 sockets, must pass at most 1"), (datagrams, "not a valid tcp socket")];
+    if cfg!(target_os = "linux") {
+        cases.push((connected, "does not listen"));
+    }
+    for (mut command, cause) in cases {
         let mut server = Server::spawn(&mut command);
         eventually("the error or the start", || server.log().contains("error: ") || server.log().contains(": ready"));
         assert!(server.log().contains(cause) && !server.wait_for_exit().success());
@@ -114,6 +119,16 @@ fn the_sockets_of_another_process_are_ignored() {
     assert_ne!(server.address("http"), socket.local_addr().unwrap());
     assert_eq!(server.ask("user", "ann", 1), (200, 1));
     server.wait_for_log("cannot report readiness to systemd", 1);
+}
+
+#[test]
+fn a_number_of_sockets_without_a_process_is_ignored() {
+    let folder = Folder::new();
+    for process in [None, Some(("LISTEN_PID", ""))] {
+        let mut command = program();
+        command.arg(folder.write("rules.yaml", yearly(2))).env("LISTEN_FDS", "1").envs(process);
+        assert_eq!(Server::spawn(&mut command).ready().ask("user", "ann", 1), (200, 1));
+    }
 }
 
 /// Stops a server just after it has accepted a connection, and only then sends a request. `wrap` may add TLS.
