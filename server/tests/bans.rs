@@ -152,6 +152,7 @@ fn a_ban_that_names_no_single_client_gets_a_warning() {
     for (descriptor, is_unlikely) in [
         ("remote_address=192.0.2.2", false),
         ("masked_remote_address=2001:db8::/64", false),
+        ("masked_remote_address=2001:db8:6::/48", false),
         ("remote_address=192.0.2.2:443", true),
         ("remote_address=198.51.100.0-198.51.100.9", true),
         ("masked_remote_address=198.51.100.0/24", true),

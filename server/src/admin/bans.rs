@@ -113,7 +113,10 @@ fn has_known_keys(target: &Target, decider: &Decider) -> bool {
 
 /// Returns whether a value is a wildcard, or is no client's address although its key calls for one.
 fn is_unlikely(entry: &Entry) -> bool {
-    let is_client = parse_range(&entry.value).is_some_and(|range| is_address(range) || range.prefix_len() == 64);
+    // Under the masked key, the proxy chooses the size of an IPv6 client's network.
+    let is_client = parse_range(&entry.value).is_some_and(|range| {
+        is_address(range) || range.prefix_len() == 64 || (entry.key == MASKED && range.addr().is_ipv6())
+    });
     entry.value.contains(&b'*') || (entry.key.ends_with(b"remote_address") && !is_client)
 }
 
