@@ -2,7 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::{abbreviated, limit::Limit, quoted};
+use crate::{
+    abbreviated,
+    limit::{Limit, Unit},
+    quoted,
+};
 
 use super::{Level, MAX_MESSAGES, MAX_PATH, Node, Rule, RuleSet, Values};
 
@@ -108,11 +112,25 @@ fn dropped_limit(general: &[Limit], specific: &[Limit]) -> Option<Limit> {
     }
     let mut unmatched = general.to_vec();
     for limit in specific {
-        if let Some(at) = unmatched.iter().position(|other| other.period() == limit.period()) {
+        if let Some(at) = unmatched.iter().position(|other| length(*other) == length(*limit)) {
             unmatched.remove(at);
         }
     }
-    unmatched.pop().filter(|lost| specific.len() < general.len() || lost.period() > longest.period())
+    unmatched.retain(|lost| !specific.iter().any(|limit| is_stricter(*limit, *lost)));
+    unmatched.pop().filter(|lost| specific.len() < general.len() || length(*lost) > length(*longest))
+}
+
+/// Returns whether a limit allows no more requests than another, in a period that is at least as long.
+fn is_stricter(limit: Limit, other: Limit) -> bool {
+    limit.count.max(limit.burst.unwrap_or(0)) <= other.count && length(limit) >= length(other)
+}
+
+/// Returns the period of a limit in seconds. Unlike their nominal length, 12 months equal a year here.
+fn length(limit: Limit) -> u64 {
+    match (limit.unit, limit.units / 12, limit.units % 12) {
+        (Unit::Month, years, 0) => Unit::Year.seconds() * u64::from(years),
+        _ => limit.period().as_secs(),
+    }
 }
 
 /// Returns the item that takes the requests of another level's item with this value.

@@ -165,6 +165,11 @@ fn check_warns_if_an_item_drops_a_limit_of_a_general_list() {
         (vec![limit(100, "hour", ""), limit(500, "year", "")], None),
         (vec![limit(1, "minute", ""), limit(500, "year", "")], None),
         (vec![limit(0, "second", "")], None),
+        (vec![limit(3, "hour", ""), limit(200, "month", "unit_multiplier: 12")], None),
+        (vec![limit(3, "hour", ""), limit(200, "month", "unit_multiplier: 11")], Some("20 per year")),
+        (vec![limit(3, "year", "")], None),
+        (vec![limit(4, "year", "")], Some("3 per hour")),
+        (vec![limit(2, "hour", "")], Some("20 per year")),
     ] {
         let expected = Vec::from_iter(lost.map(dropped));
         for (wide, narrow) in [("", "secret"), ("a*", "ann"), ("10.0.0.0/8", "10.1.0.0/16"), ("", "a*")] {
