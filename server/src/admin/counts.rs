@@ -149,6 +149,10 @@ pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answ
         let cause = decider.rules().explain(&target.domain, &descriptor.entries).no_rule;
         return Err(AdminError::NoCount(cause.unwrap_or_else(|| "its rule is `unlimited`".into())));
     }
+    let shared = match named {
+        Some(named) => warn_of_shared_count(named, &target.domain, &descriptor, decider).await?,
+        None => None,
+    };
     for reading in &mut readings {
         let used = reading.usage.used;
         let limit = reading.count.limit();
@@ -163,6 +167,7 @@ pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answ
             .warnings
             .push("nothing was reset, because the count was 0; does the proxy send exactly this descriptor?".into());
     }
+    counted.warnings.extend(shared);
     if target.ban_left(decider).is_some() {
         counted.warnings.push("the ban stays, and refuses the client; lift it with `unban`".into());
     }
@@ -232,15 +237,11 @@ async fn select(
 ) -> Result<Spelling, AdminError> {
     let is_named = |count: &Count| count.limit().has_numbers_of(named);
     let with_limit = Descriptor { limit: Some(named), ..descriptor.clone() };
-    let of_proxy = decider.counts_of(domain, &with_limit).await;
     if !of_rule.iter().any(is_named) {
-        return Ok((with_limit, read(of_proxy?).await));
+        let of_proxy = decider.counts_of(domain, &with_limit).await?;
+        return Ok((with_limit, read(of_proxy).await));
     }
-    let mut of_proxy = match of_proxy {
-        // A window may be slower than any token bucket, so no proxy can send its numbers.
-        Err(RequestError::Invalid(_)) => Vec::new(),
-        other => other?,
-    };
+    let mut of_proxy = counts_of_proxy(domain, &with_limit, decider).await?;
     // Otherwise, a reset would refund a named limit twice, or erase a limit that is not named.
     of_proxy.retain(|count| !of_rule.iter().any(|other| other.is_shared_with(count)));
     let mut readings = read(of_proxy).await;
@@ -249,6 +250,44 @@ async fn select(
     of_rule.retain(is_named);
     readings.extend(read(of_rule).await);
     Ok((descriptor, readings))
+}
+
+/// Returns the count of the limit inside a descriptor, if a proxy can send that limit.
+async fn counts_of_proxy(domain: &str, with_limit: &Descriptor, decider: &Decider) -> Result<Vec<Count>, RequestError> {
+    match decider.counts_of(domain, with_limit).await {
+        // A window may be slower than any token bucket, so no proxy can send its numbers.
+        Err(RequestError::Invalid(_)) => Ok(Vec::new()),
+        other => other,
+    }
+}
+
+/// Returns a warning if a proxy's limit with the `named` numbers shares a used count with a rule's limit that has other
+/// numbers. Call it before the reset.
+async fn warn_of_shared_count(
+    named: Override,
+    domain: &str,
+    descriptor: &Descriptor,
+    decider: &Decider,
+) -> Result<Option<String>, RequestError> {
+    let [plain, with_limit] = [None, Some(named)].map(|limit| Descriptor { limit, ..descriptor.clone() });
+    let of_rule = decider.counts_of(domain, &plain).await?;
+    let of_proxy = counts_of_proxy(domain, &with_limit, decider).await?;
+    let is_named = |count: &Count| count.limit().has_numbers_of(named);
+    let shared = of_rule.iter().find(|count| of_proxy.iter().any(|other| other.is_shared_with(count)));
+    let Some(shared) = shared.filter(|count| !is_named(count)) else { return Ok(None) };
+    if shared.usage().await.used == 0 {
+        return Ok(None);
+    }
+    let limit = shared.limit();
+    Ok(Some(if of_rule.iter().any(is_named) {
+        format!(
+            "if a proxy sends this limit, it uses the count of the rule's limit \"{limit}\", which stays; to reset it, \
+             run `reset` with `--limit {}`",
+            format_limit(limit)
+        )
+    } else {
+        format!("the rule's limit \"{limit}\" shares this count, and was reset too")
+    }))
 }
 
 async fn read(counts: Vec<Count>) -> Vec<Reading> {
@@ -316,6 +355,14 @@ fn parse_limit(text: &str) -> Option<Override> {
         unit: Unit::from_name(unit.strip_suffix('s').unwrap_or(unit))? as i32,
         unit_multiplier: if units.is_empty() { None } else { Some(units.parse().ok()?) },
     })
+}
+
+/// Returns a limit in the form that [`parse_limit`] reads.
+fn format_limit(limit: Limit) -> String {
+    match limit.units {
+        1 => format!("{}/{}", limit.count, limit.unit.name()),
+        units => format!("{}/{units}{}s", limit.count, limit.unit.name()),
+    }
 }
 
 fn date(time: SystemTime) -> String {

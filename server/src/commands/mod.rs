@@ -144,9 +144,11 @@ pub(crate) enum Command {
 pub(crate) struct OfCount {
     #[command(flatten)]
     descriptor: Named,
-    /// Only the limits with these numbers, such as 1000/month or 5/15minute
+    /// The limits with these numbers, such as 1000/month or 5/15minute
     ///
     /// It selects limits of the descriptor's rule, and the limit that a proxy sends inside the descriptor.
+    /// The latter may share its count with a rule's limit of the same unit. If the rule has no limit with these
+    /// numbers, `reset` erases that count, and otherwise leaves it. It warns in both cases.
     /// The route takes it as the query parameter `limit`.
     #[arg(long)]
     limit: Option<String>,

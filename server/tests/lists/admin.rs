@@ -146,3 +146,33 @@ fn the_flag_for_a_limit_spares_another_limit_with_the_same_unit() {
     let counted = server.admin("/counts/d/k=Json");
     assert_eq!([field(&counted, "limit"), field(&counted, "used")], [json!([2, 9]), json!([0, 2])]);
 }
+
+#[test]
+fn a_reset_warns_if_it_leaves_the_count_of_a_proxy() {
+    avoid_the_end_of(86_400);
+    let limits = ["{unit: day, requests_per_unit: 2, scope: s}", "{unit: day, requests_per_unit: 9}"];
+    let (_folder, server) = start(&[item("key: k", &limits.map(str::to_owned))], &[]);
+    let reset = |limit| server.command(&["reset", "d", "k=Json", "--limit", limit]);
+    let passes = || post(&server, &[with_daily(2)]).0 == 200;
+    assert!(!reset("2/day").contains("9 per day"), "the shared count is 0");
+    assert_eq!([(); 3].map(|()| passes()), [true, true, false]);
+
+    let table = reset("2/day");
+    assert!(table.contains("\"9 per day\", which stays; to reset it, run `reset` with `--limit 9/day`"), "{table}");
+    assert!(!passes());
+    assert!(!reset("9/day").contains("warning"));
+    assert!(passes());
+}
+
+#[test]
+fn a_reset_warns_if_it_erases_the_count_of_another_limit() {
+    avoid_the_end_of(86_400);
+    let limits = ["{unit: day, requests_per_unit: 2}", "{unit: year, requests_per_unit: 9}"];
+    let (_folder, server) = start(&[item("key: k", &limits.map(str::to_owned))], &[]);
+    let reset = |limit| server.command(&["reset", "d", "k=Json", "--limit", limit]);
+    assert_eq!(Api::Json.admitted(&server, &["k"], 3), 2);
+    assert!(!reset("2/month").contains("was reset too"));
+    let table = reset("2/year");
+    assert!(table.contains("the rule's limit \"9 per year\" shares this count, and was reset too"), "{table}");
+    assert_eq!(Api::Json.used(&server, "k"), [0, 2]);
+}
