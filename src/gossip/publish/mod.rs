@@ -2,7 +2,8 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | `push` | early pushes, the periodic flush, and the queue of exact requests |
+//! | `push` | early pushes, and the periodic flush |
+//! | `queue` | the deltas of exact requests, which cannot wait for the flush |
 //! | `schedule` | which of these is sent or resent next |
 //! | `sent` | the latest frames, for a recall that lacks one |
 //! | `rationing` | the choice of keys under pressure |
@@ -14,6 +15,7 @@
 mod bans;
 mod load;
 mod push;
+mod queue;
 mod rationing;
 mod refunds;
 mod schedule;
@@ -29,9 +31,12 @@ use crate::{bucket::Timestamp, table::ScopeIndex};
 
 use super::{Pace, core::Core};
 
+pub(super) use schedule::QUIET_GAP;
+
 use bans::BanPush;
 use load::Load;
 use push::Push;
+use queue::Queue;
 use rationing::Rationing;
 use schedule::Schedule;
 use sent::SentFrames;
@@ -40,6 +45,7 @@ use sums::Sums;
 #[derive(Debug)]
 pub(super) struct PublishState {
     push: Push,
+    queue: Queue,
     schedule: Schedule,
     sent: SentFrames,
     pub(super) load: Load,
@@ -60,6 +66,7 @@ impl PublishState {
     pub(super) fn new(pace: &Pace, first_flush: Timestamp) -> Self {
         Self {
             push: Push::new(),
+            queue: Queue::default(),
             schedule: Schedule::new(pace, first_flush),
             sent: SentFrames::default(),
             load: Load::new(),
@@ -82,7 +89,7 @@ impl PublishState {
         } else {
             schedule.flush_from().min(if is_urgent { schedule.push_from() } else { Timestamp::MAX })
         };
-        let queue = if self.push.has_queued() { schedule.queue_from() } else { Timestamp::MAX };
+        let queue = self.queue.kind().map_or(Timestamp::MAX, |kind| schedule.queue_from(kind));
         let bans = self.bans.next_timeout(core.replica.table.bans().has_unpublished());
         step.min(bans).min(queue).min(schedule.next_timeout()).min(self.sums.next_timeout())
     }

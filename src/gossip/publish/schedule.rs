@@ -9,6 +9,7 @@
 //! | step of the flush | after other frames: 20 ms, or until a push could go; after its own step: for that step's cost, plus seven rounds | within the budget |
 //! | resend of a push, or of a recalled share | 5 ms; it is dropped if new updates need the budget | within the budget |
 //! | queue | one round | one batch in each round, for each 40 deltas, and for each message that must follow it |
+//! | queue of only quiet keys | 20 ms, or one round if that is longer | like the queue, but one batch in that time, and no resend |
 //! | resend of the queue | 5 ms; it is dropped if the queue's other resends need their budget | within a second budget |
 //!
 //! So a node sends at most twice its `datagram_budget`, plus the first copy of the queue, plus its forced flushes. A
@@ -26,6 +27,8 @@ use crate::{bucket::Timestamp, gossip::Pace};
 
 /// Time after which a node sends updates again, in case the network has lost them.
 pub(super) const RESEND_AFTER: Duration = Duration::from_millis(5);
+/// The pause between any queue and a [quiet](Kind::Quiet) one. It also sets how long peers wait before they merge a receipt.
+pub(in crate::gossip) const QUIET_GAP: Duration = Duration::from_millis(20);
 
 /// Why a node sends a batch of updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +43,8 @@ pub(super) enum Kind {
     Queue,
     /// The queue, with a share for which an owner waits. That key is as urgent as those of a push.
     Recalled,
+    /// The queue, with only strict admissions of keys that are not urgent. Their receipts make up for a loss.
+    Quiet,
 }
 
 /// Decides when each kind of update is sent.
@@ -52,6 +57,8 @@ pub(super) struct Schedule {
     queue: Lane,
     /// When the queue may be sent again.
     queue_from: Timestamp,
+    /// When the [`QUIET_GAP`] ends.
+    quiet_from: Timestamp,
     flush: Option<Flush>,
     flush_interval: Duration,
     next_flush: Timestamp,
@@ -203,6 +210,7 @@ impl Schedule {
             main: Lane::default(),
             queue: Lane::default(),
             queue_from: Timestamp::ZERO,
+            quiet_from: Timestamp::ZERO,
             flush: None,
             flush_interval: pace.sync_interval,
             next_flush: first_flush,
@@ -231,12 +239,15 @@ impl Schedule {
             Kind::Push | Kind::Flush => self.charge(cost, now),
             // Its size has no bound, so its whole cost could hold up all later updates for seconds.
             Kind::Forced => self.charge(cost.min(self.unused_burst(now)), now),
-            Kind::Queue | Kind::Recalled => self.queue_from = now.saturating_add(self.costs.round()),
+            Kind::Queue | Kind::Recalled | Kind::Quiet => {
+                self.queue_from = now.saturating_add(self.costs.round());
+                self.quiet_from = now.saturating_add(QUIET_GAP);
+            }
         }
         match kind {
             Kind::Push | Kind::Recalled => self.main.resend_later(frames, 1, now),
             Kind::Queue => self.queue.resend_later(frames, 1, now),
-            Kind::Flush | Kind::Forced => {}
+            Kind::Flush | Kind::Forced | Kind::Quiet => {}
         }
     }
 
@@ -290,9 +301,9 @@ impl Schedule {
         self.next_flush.min(self.main.next_resend()).min(self.queue.next_resend())
     }
 
-    /// Returns when the queue is due, if it has deltas.
-    pub(super) fn queue_from(&self) -> Timestamp {
-        self.queue_from
+    /// Returns when a queue of this kind is due.
+    pub(super) fn queue_from(&self, kind: Kind) -> Timestamp {
+        if kind == Kind::Quiet { self.queue_from.max(self.quiet_from) } else { self.queue_from }
     }
 
     /// Returns when the pace allows the next push.
@@ -445,7 +456,7 @@ mod tests {
                 for kind in [Kind::Recalled, Kind::Queue, Kind::Push, Kind::Flush] {
                     let (has_demand, may_send, count) = match kind {
                         Kind::Recalled => (is_due(self.recalled), true, 1),
-                        Kind::Queue => (is_due(self.queue), schedule.queue_from() <= now, 1),
+                        Kind::Queue | Kind::Quiet => (is_due(self.queue), schedule.queue_from(kind) <= now, 1),
                         Kind::Push if self.is_under_pressure => (is_due(self.push), schedule.push_from() <= now, 1),
                         Kind::Push => (is_due(self.push), schedule.may_push(now), 1),
                         Kind::Flush | Kind::Forced => {
@@ -517,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn quiet_kinds_are_resent_twice() {
+    fn rare_pushes_queues_and_recalls_are_resent_twice() {
         let mix = Mix { push: Some(300), queue: Some(410), recalled: Some(770), flush: 1, is_under_pressure: false };
         for alone in [Mix { recalled: None, ..mix }, Mix { push: None, ..mix }] {
             let [push, _, queue, recalled] = alone.play(&mut schedule(&Preset::Lan.pace(), 2));

@@ -6,11 +6,11 @@
 //!
 //! In a mostly local scope, a refund that overtook an admission would open this node's share too early.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     bucket::Timestamp,
-    crdt::{Delta, RunId},
+    crdt::{Delta, RunId, Version},
     gossip::{RarePath, wire::DeltaFrame},
 };
 
@@ -21,6 +21,8 @@ use super::{MergeTimes, Replica};
 pub(super) struct Reordered {
     frames: Vec<Early>,
     patience: Duration,
+    /// The version before each sender's first gap, if frames have waited for that gap in vain. At most one for each run.
+    given_up: BTreeMap<RunId, Version>,
 }
 
 /// A frame that waits.
@@ -36,7 +38,7 @@ impl Reordered {
     const MAX_FRAMES: usize = 64;
 
     pub(super) fn new(push_gap: Duration) -> Self {
-        Self { frames: Vec::new(), patience: push_gap }
+        Self { frames: Vec::new(), patience: push_gap, given_up: BTreeMap::new() }
     }
 }
 
@@ -51,12 +53,11 @@ impl Replica {
         // Even a cell that the log has now may be dropped to make room for the frame's other cells.
         let needs_baseline =
             |(index, delta): (usize, &Delta)| delta.from != 0 && self.is_slow(delta, frame.quotas.get(index).copied());
-        let is_mostly_local = |delta: &Delta| self.subject(delta.scope).is_some_and(|of| of.spec.is_mostly_local());
         // After a pause, only the order of the frames shows which admissions precede a refund.
         let waits = at == now
-            && frame.from > self.log.version_of(sender)
+            && self.awaits_gap(sender, &frame)
             && self.reordered.frames.len() < Reordered::MAX_FRAMES
-            && (frame.deltas.iter().enumerate().any(needs_baseline) || frame.deltas.iter().any(is_mostly_local));
+            && (frame.deltas.iter().enumerate().any(needs_baseline) || self.is_mostly_local(&frame));
         if !waits {
             return Some(frame);
         }
@@ -65,11 +66,32 @@ impl Replica {
         None
     }
 
+    /// Returns whether a frame follows a gap that is worth a wait.
+    fn awaits_gap(&self, sender: RunId, frame: &DeltaFrame) -> bool {
+        let held = self.log.version_of(sender);
+        // Behind a lost frame, no version shows whether a refund has overtaken an admission. So shares keep the wait.
+        frame.from > held && (self.reordered.given_up.get(&sender) != Some(&held) || self.is_mostly_local(frame))
+    }
+
+    fn is_mostly_local(&self, frame: &DeltaFrame) -> bool {
+        frame.deltas.iter().any(|delta| self.subject(delta.scope).is_some_and(|of| of.spec.is_mostly_local()))
+    }
+
+    /// Lets no further frame wait for the gap before a released frame, if that gap is still open.
+    pub(in crate::gossip) fn give_up_gap(&mut self, early: &Early) {
+        let (log, given_up) = (&self.log, &mut self.reordered.given_up);
+        let held = log.version_of(early.sender);
+        if early.frame.from > held && given_up.get(&early.sender) != Some(&held) {
+            given_up.retain(|run, before| log.version_of(*run) == *before && log.newest_version(*run) > *before);
+            given_up.insert(early.sender, held);
+        }
+    }
+
     /// Returns a frame whose gap has closed, or that has waited long enough.
     pub(in crate::gossip) fn release_frame(&mut self, now: Timestamp) -> Option<Early> {
         let deadline = self.next_release();
+        let closed = self.reordered.frames.iter().position(|early| !self.awaits_gap(early.sender, &early.frame));
         let frames = &mut self.reordered.frames;
-        let closed = frames.iter().position(|early| early.frame.from <= self.log.version_of(early.sender));
         let overdue = || {
             let sender = frames.first().filter(|_| deadline <= now)?.sender;
             (0..frames.len()).filter(|at| frames[*at].sender == sender).min_by_key(|at| frames[*at].frame.from)
@@ -83,5 +105,74 @@ impl Replica {
             .frames
             .first()
             .map_or(Timestamp::MAX, |oldest| oldest.arrived.saturating_add(self.reordered.patience))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use crate::{
+        crdt::Epoch,
+        gossip::{
+            Stats,
+            tests::{Parts, at, run},
+        },
+    };
+
+    use super::*;
+
+    /// Returns whether a frame with this version waits.
+    fn waits(node: &mut Parts, version: u64, millis: u64) -> bool {
+        let [from, to] = [version - 1, version].map(Version::from_raw);
+        let (scope, digest) = (node.scope.id(), node.scope.digest(b"key"));
+        let delta = Delta { scope, digest, epoch: Epoch::from_raw(0), from: version - 1, to: version, version: to };
+        let frame = DeltaFrame { from, to, deltas: vec![delta], ..DeltaFrame::default() };
+        let times = MergeTimes { as_of: at(millis), now: at(millis) };
+        let Some(frame) = node.core.replica.hold_if_early(run(2), frame, times) else { return true };
+        node.core.replica.merge_frame(run(2), &frame, false, times, &mut Stats::default());
+        false
+    }
+
+    /// Releases frames as a node with strict requests does, and returns their versions.
+    fn released(node: &mut Parts, millis: u64) -> Vec<u64> {
+        let (replica, now) = (&mut node.core.replica, at(millis));
+        iter::from_fn(|| {
+            let early = replica.release_frame(now)?;
+            replica.give_up_gap(&early);
+            let times = MergeTimes { as_of: early.arrived, now };
+            replica.merge_frame(early.sender, &early.frame, false, times, &mut Stats::default());
+            Some(early.frame.to.raw())
+        })
+        .collect()
+    }
+
+    /// Returns a node at which versions 3 and 4 wait for version 2.
+    fn behind_a_lost_frame(is_mostly_local: bool) -> Parts {
+        let mut node = Parts::new(1, &[2]);
+        node.core.replica.note_new_run(run(2), at(0));
+        node.scope.controls().recall_timeout().configure(is_mostly_local.then_some(Duration::from_millis(500)));
+        assert_eq!([(1, 0), (3, 0), (4, 3)].map(|(version, now)| waits(&mut node, version, now)), [false, true, true]);
+        assert_eq!(released(&mut node, 4), [0; 0]);
+        node
+    }
+
+    #[test]
+    fn frames_wait_once_for_each_gap() {
+        let mut node = behind_a_lost_frame(false);
+        assert_eq!(released(&mut node, 5), [3, 4]);
+        assert!(!waits(&mut node, 5, 6));
+        assert!(!waits(&mut node, 2, 7));
+        assert!(waits(&mut node, 7, 8), "a new gap");
+        assert!(!waits(&mut node, 6, 9));
+        assert_eq!(released(&mut node, 9), [7]);
+        assert!(waits(&mut node, 9, 10), "a gap that has closed in time does not count as lost");
+    }
+
+    #[test]
+    fn frames_of_shares_keep_waiting_behind_a_lost_frame() {
+        let mut node = behind_a_lost_frame(true);
+        assert_eq!([5, 8].map(|millis| released(&mut node, millis)), [[3], [4]]);
+        assert!(waits(&mut node, 5, 9));
     }
 }

@@ -202,6 +202,23 @@ fn sliding_voucher_passes_once_beside_a_released_owner() {
     assert!(expected.contains(&passed.iter().sum::<u64>()), "{passed:?}");
 }
 
+/// The killed owner has not yet broadcast its last admissions, so only their receipts have them.
+#[test]
+fn strict_admissions_of_quiet_keys_survive_a_kill_beside_released_nodes() {
+    let mut cluster = Cluster::start("receipts", Version::Released, false);
+    if cluster.nodes[0].ask("is-0.1.9") == "false" {
+        return println!("this test needs a later release");
+    }
+    cluster.replace_oldest(Version::Current, 1);
+    let group = Group { scope: "100/day", name: "quiet".to_owned(), keys: 50 };
+    for _ in 0..10 {
+        assert_eq!(ask_all(&cluster, &format!("redeem {group}")), [group.keys; SIZE].map(|keys| keys.to_string()));
+        cluster.record(&group, SIZE as i64);
+    }
+    drop(cluster.nodes.pop());
+    cluster.await_counts();
+}
+
 /// A node of 0.1.5 leaves the line while it has no permit, so a node that stayed in line would take every permit.
 #[test]
 fn waiting_nodes_of_both_versions_share_a_sliding_window() {

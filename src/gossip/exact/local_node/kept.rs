@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use crate::{
     bucket::Timestamp,
     crdt::{Delta, RunId},
-    gossip::replica::MergeTimes,
+    gossip::{publish::QUIET_GAP, replica::MergeTimes},
     table::KeyQuota,
 };
 
@@ -20,8 +20,9 @@ pub(crate) type Admitted = (Delta, Option<KeyQuota>);
 pub(super) struct Kept(VecDeque<(Timestamp, RunId, Delta, Option<Box<KeyQuota>>)>);
 
 impl Kept {
-    /// How long a node waits for the broadcast of a delta: at least this long, and at most twice as long.
-    const WAIT: Duration = Duration::from_millis(25);
+    /// How long a node waits for the broadcast of a delta: at least this long, and at most twice as long. The owner may
+    /// hold the broadcast back for the [`QUIET_GAP`], and the network may delay it more than the receipt.
+    const WAIT: Duration = QUIET_GAP.saturating_add(Duration::from_millis(5));
     /// Maximum number of receipts (4 MB in total, or 8 MB with quotas). A further one has the oldest merged.
     const MAX: usize = 1 << 16;
 

@@ -166,10 +166,20 @@ impl LocalNode<'_> {
 
     /// Returns a receipt that covers an admitted request. There is none if the key uses shared buckets.
     pub(super) fn publish_admission(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Admitted> {
-        let (spec, _) = self.terms_of(request)?;
+        let (spec, meter) = self.terms_of(request)?;
         let scope = spec.id();
         let digest = request.digest;
-        let delta = self.publish_key(request, now).or_else(|| {
+        let published = match self.table().take_unpublished(&meter, digest, now) {
+            Some(refund) if refund.is_refund => {
+                self.publisher().publish_soon(&refund, now);
+                None
+            }
+            Some(admission) => {
+                self.publisher().publish_with_receipt(&admission, &meter.keeping(request.op.keep()), now)
+            }
+            None => None,
+        };
+        let delta = published.or_else(|| {
             // The permits were published together with those of another request.
             let cell = self.log().cells_of(ScopedDigest { scope, digest }).find(|cell| cell.run == self.run())?;
             let epoch = cell.count.epoch;
