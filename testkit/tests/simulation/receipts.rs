@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use peerlimit::{Builder, Exact, Limiter, OnTimeout, PartitionPolicy, Quota, Reason, Window};
+use peerlimit::{Builder, Exact, Limiter, OnTimeout, PartitionPolicy, Quota, Reason, Scope, Window};
 use peerlimit_testkit::{
     sim::play_some_or_all,
     virtual_net::{Network, Process, TIMEOUT},
@@ -229,21 +229,28 @@ fn quiet_keys_share_their_broadcasts() {
     }
 }
 
-/// Returns by how much approximate keys overshoot on average, with 10 % loss, beside this many strict calls a second.
-fn excess_of_a_neighbour(per_second: u32) -> f64 {
+/// Sends bursts to approximate keys, with 10 % loss. Returns by how much they overshoot on average.
+async fn mean_excess(net: &Network, scopes: &[Scope], mut pass_a_millisecond: impl AsyncFnMut()) -> f64 {
     const BURSTS: u32 = 200;
+    let mut rng = StdRng::seed_from_u64(0);
+    net.set_loss(0.1);
+    let mut admitted = 0;
+    for key in 0..BURSTS {
+        for _ in 0..2 * LIMIT {
+            admitted += u64::from(scopes.choose(&mut rng).expect("a node runs").allow(key.to_be_bytes()));
+            pass_a_millisecond().await;
+        }
+    }
+    admitted as f64 / f64::from(BURSTS) - LIMIT as f64
+}
+
+/// Returns the [`mean_excess`] beside this many strict calls a second.
+fn excess_of_a_neighbour(per_second: u32) -> f64 {
     in_virtual_time(async {
         let mut service = Service::start::<4>(0, by_default).await;
         let scopes: Vec<_> = service.nodes.iter().map(|node| node.limiter.scope("neighbour", service.quota)).collect();
-        service.net.set_loss(0.1);
-        let mut admitted = 0;
-        for key in 0..BURSTS {
-            for _ in 0..2 * LIMIT {
-                admitted += u64::from(scopes.choose(&mut service.rng).expect("a node runs").allow(key.to_be_bytes()));
-                service.load(per_second, 1, request_new_key).await;
-            }
-        }
-        admitted as f64 / f64::from(BURSTS) - LIMIT as f64
+        let net = service.net.clone();
+        mean_excess(&net, &scopes, async || _ = service.load(per_second, 1, request_new_key).await).await
     })
 }
 
@@ -252,6 +259,24 @@ fn excess_of_a_neighbour(per_second: u32) -> f64 {
 fn lost_broadcasts_let_no_neighbour_overshoot_more() {
     let [alone, beside] = [0, 300].map(excess_of_a_neighbour);
     assert!(beside <= 1.2 * alone, "{beside} beside strict calls, and {alone} alone");
+}
+
+/// A lost flush leaves such a gap too.
+#[tokio::test(start_paused = true)]
+async fn lost_frames_hold_up_no_pushes_in_a_cluster_without_strict_limits() {
+    let net = Network::new(0);
+    let builder = || Limiter::builder(Quota::per_calendar(LIMIT, Window::Year));
+    let (nodes, _processes) = net.settled_cluster::<4>(builder).await;
+    let mut rng = StdRng::seed_from_u64(1);
+    let quiet_keys = async || {
+        if rng.random_ratio(1, 10) {
+            assert!(nodes.choose(&mut rng).expect("a node runs").allow(rng.random::<u64>().to_be_bytes()));
+        }
+        sleep(Duration::from_millis(1)).await;
+    };
+    let excess = mean_excess(&net, &nodes.each_ref().map(|node| node.default_scope().clone()), quiet_keys).await;
+    println!("excess of each key: {excess}");
+    assert!(excess <= 2.6, "{excess}");
 }
 
 /// A neighbour's flood leaves the log room for less than a second, so anti-entropy would come too late for a lost frame.
