@@ -12,7 +12,7 @@ use super::{Cell, KeyRecord, ReplicaLog, RunCell, RunId, ScopedDigest, Version};
 /// sent early.
 ///
 /// The log may change between steps, because the iterator stores only a cursor per run. A cell that is updated before
-/// the cursor reaches it is skipped: the peer receives it as a regular update.
+/// the cursor reaches it is skipped: the peer receives it as a regular update. See [`Diff::add_newer`].
 #[derive(Debug)]
 pub struct Diff {
     /// The peer's version vector. If it maps a run to `v`, the peer has received that run's versions 1 to `v`.
@@ -21,7 +21,7 @@ pub struct Diff {
     spans: Vec<Span>,
     /// The round-robin position in `spans`.
     turn: usize,
-    /// Recently used keys, which are sent first. They are sent even if the peer has all their cells, because the two
+    /// Keys that are sent before the spans. They are sent even if the peer has all their cells, because the two
     /// nodes may still disagree on how full the buckets are.
     hot: Vec<ScopedDigest>,
     /// Whether the log dropped a cell that the peer lacks before this iterator reached it.
@@ -110,6 +110,12 @@ impl Diff {
             self.turn = turn + 1;
         }
         false
+    }
+
+    /// Adds the keys that the spans may have skipped, because their cells are newer by now. Only the keys that are
+    /// `needed` are added.
+    pub fn add_newer(&mut self, log: &ReplicaLog, needed: impl Fn(&ScopedDigest) -> bool) {
+        self.hot.extend(self.spans.iter().flat_map(|span| log.keys_above(span.run, span.high)).filter(needed));
     }
 
     fn lacks_dropped_cells(&self, log: &ReplicaLog, run: RunId) -> bool {

@@ -35,6 +35,8 @@ pub(crate) struct Transfer {
     /// The shards of bans that are left to send, last first, and the last key that was sent of the next one.
     ban_shards: (Vec<usize>, Option<ScopedDigest>),
     diff: Diff,
+    /// Whether the diff has got the keys that it may have skipped.
+    has_newer_keys: bool,
     levels: Levels,
     recipient: Recipient,
     /// Records of a key that has too many cells for one batch. Each is sent in a batch of its own.
@@ -88,6 +90,7 @@ impl Transfer {
             members: members.unwrap_or_default(),
             scopes: if describes { replica.describe_scopes() } else { Vec::new() },
             diff: Diff::new(replica.log(), theirs, hot),
+            has_newer_keys: false,
             levels: if needs_levels { Levels::From(0) } else { Levels::NotNeeded },
             recipient,
             oversized: VecDeque::new(),
@@ -119,6 +122,11 @@ impl Transfer {
                 RarePath::LevelsForDroppedCells.mark();
                 self.levels = Levels::From(0);
                 writer = self.writer(replica, elapsed, now);
+            }
+            if self.levels == Levels::NotNeeded && !std::mem::replace(&mut self.has_newer_keys, true) {
+                // With a fast quota, the delta of such a key does not charge what the peer has missed. Only a level can.
+                self.diff.add_newer(replica.log(), |key| replica.is_fast(*key));
+                return self.next(replica, elapsed, now);
             }
             let Levels::From(group) = self.levels else { return self.done(replica) };
             self.levels = writer.add_buckets(&self.diff, group);

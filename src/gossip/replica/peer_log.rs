@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     bucket::Timestamp,
-    crdt::{Cell, Dropped, KeyRecord, RunId, ScopedDigest, Version},
+    crdt::{Cell, Dropped, KeyRecord, RunCell, RunId, ScopedDigest, Version},
     gossip::{
         Stats,
         lineage::{Report, may_be_forgotten},
@@ -112,6 +112,17 @@ impl PeerLog {
 }
 
 impl Replica {
+    /// Returns the permits that have overtaken a record: those by which this node's cells exceed the record's. It leaves
+    /// out the permits that may have refilled.
+    pub(super) fn overtaking(&self, record: &KeyRecord, refill: Duration) -> u64 {
+        let beyond = |theirs: &RunCell| {
+            let ours = self.log.cell_of(record.key(), theirs.run)?.count;
+            if ours.epoch == theirs.count.epoch { ours.permits.checked_sub(theirs.count.permits) } else { None }
+        };
+        let recent = record.cells.iter().filter(|theirs| secs(theirs.age_secs) <= refill);
+        recent.filter_map(beyond).fold(0, u64::saturating_add)
+    }
+
     /// Returns the permits in this node's cells of a key that the peer's level does not reflect. `sent` is the peer's
     /// record for these cells. The lower bound holds only if that record has all cells of the peer.
     pub(super) fn lacked(

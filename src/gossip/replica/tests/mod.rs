@@ -1,5 +1,6 @@
 //! Situations that need an exact order of deltas and records. The tests deliver each of them by hand.
 
+mod fast_buckets;
 mod missed_updates;
 mod old_files;
 

@@ -1,0 +1,59 @@
+//! Buckets that refill in two seconds, on a node that was cut off for longer. Its cells then cannot tell how many of the
+//! missed permits still count, so it needs the levels.
+
+use super::*;
+
+/// Returns an owner, and a node that has missed an admission of 50 permits at 5,000 ms.
+fn after_a_cut() -> [Node; 2] {
+    let [mut owner, node] = cluster().map(|mut node| {
+        let quota = Quota::new(100, Duration::from_secs(2)).unwrap();
+        node.scope = node.replica.table.scopes().get_or_add("fast", quota);
+        node
+    });
+    let _lost = owner.change(KEY, 50, 5_000);
+    [owner, node]
+}
+
+#[test]
+fn delta_that_overtakes_a_level_counts_on_top_of_it() {
+    let [mut owner, mut node] = after_a_cut();
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut owner, 5_000);
+    node.receive(&owner.change(KEY, 20, 5_000));
+    assert_eq!(node.count(5_000), 20);
+    for _repeated in 0..2 {
+        node.merge_batches(&mut theirs, &batches, 5_000);
+        assert_eq!(node.count(5_000), 70);
+    }
+}
+
+#[test]
+fn delta_that_a_peer_has_long_lacked_is_not_charged_again() {
+    let [mut owner, mut node] = after_a_cut();
+    let (mut theirs, mut batches, _) = node.begin_sync_from(&mut owner, 5_000);
+    node.receive(&owner.change(KEY, 20, 5_000));
+    // The peer's copy of the cell is older than the refill time, and its level is from other runs.
+    let mut record = batches.remove(0).records()[0].clone();
+    record.cells[0].age_secs = 3;
+    let mut batch = RecordBatch::new(Duration::ZERO);
+    batch.push(record);
+    node.merge_batches(&mut theirs, &[batch], 8_000);
+    assert_eq!(node.count(8_000), 50);
+}
+
+#[test]
+fn peer_gets_the_level_of_a_key_that_is_used_during_the_exchange() {
+    let [mut owner, mut node] = after_a_cut();
+    let (mut log_of_owner, ..) = node.begin_sync_from(&mut owner, 5_000);
+    let (log_of_node, ..) = owner.begin_sync_from(&mut node, 5_000);
+    let no_hot_keys = Timestamp::MAX;
+    let mut transfer = Transfer::new(&owner.replica, &log_of_node, None, no_hot_keys, &[]);
+    node.receive(&owner.change(KEY, 20, 5_000));
+    loop {
+        match transfer.next(&owner.replica, Duration::ZERO, at(5_000)) {
+            SyncMessage::Records(batch) => _ = node.merge_batches(&mut log_of_owner, &[batch], 5_000),
+            SyncMessage::Done(_) => break,
+            _ => {}
+        }
+    }
+    assert_eq!(node.count(5_000), 70);
+}
