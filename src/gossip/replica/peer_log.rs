@@ -113,13 +113,14 @@ impl PeerLog {
 
 impl Replica {
     /// Returns the permits that have overtaken a record: those by which this node's cells exceed the record's. It leaves
-    /// out the permits that may have refilled.
+    /// out the cells that the peer has not updated within the refill time.
     pub(super) fn overtaking(&self, record: &KeyRecord, refill: Duration) -> u64 {
         let beyond = |theirs: &RunCell| {
             let ours = self.log.cell_of(record.key(), theirs.run)?.count;
             if ours.epoch == theirs.count.epoch { ours.permits.checked_sub(theirs.count.permits) } else { None }
         };
-        let recent = record.cells.iter().filter(|theirs| secs(theirs.age_secs) <= refill);
+        // The ages are rounded up.
+        let recent = record.cells.iter().filter(|theirs| secs(theirs.age_secs.saturating_sub(1)) < refill);
         recent.filter_map(beyond).fold(0, u64::saturating_add)
     }
 

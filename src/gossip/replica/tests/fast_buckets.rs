@@ -1,13 +1,16 @@
-//! Buckets that refill in two seconds, on a node that was cut off for longer. Its cells then cannot tell how many of the
+//! Buckets that refill within seconds, on a node that was cut off for longer. Its cells then cannot tell how many of the
 //! missed permits still count, so it needs the levels.
 
 use super::*;
 
 /// Returns an owner, and a node that has missed an admission of 50 permits at 5,000 ms.
 fn after_a_cut() -> [Node; 2] {
+    after_a_cut_with(Duration::from_secs(2))
+}
+
+fn after_a_cut_with(refill_time: Duration) -> [Node; 2] {
     let [mut owner, node] = cluster().map(|mut node| {
-        let quota = Quota::new(100, Duration::from_secs(2)).unwrap();
-        node.scope = node.replica.table.scopes().get_or_add("fast", quota);
+        node.scope = node.replica.table.scopes().get_or_add("fast", Quota::new(100, refill_time).unwrap());
         node
     });
     let _lost = owner.change(KEY, 50, 5_000);
@@ -56,4 +59,28 @@ fn peer_gets_the_level_of_a_key_that_is_used_during_the_exchange() {
         }
     }
     assert_eq!(node.count(5_000), 70);
+}
+
+/// A record rounds the age of its cells up to a whole second.
+#[test]
+fn delta_counts_on_top_of_a_level_that_refills_in_less_than_a_second() {
+    let [mut owner, mut node] = after_a_cut_with(Duration::from_millis(500));
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut owner, 5_050);
+    node.receive(&owner.change(KEY, 20, 5_050));
+    node.merge_batches(&mut theirs, &batches, 5_050);
+    assert_eq!(node.count(5_050), 60);
+}
+
+#[test]
+fn refund_of_missed_permits_cancels_no_later_admission() {
+    for has_next_delta_first in [false, true] {
+        let [mut owner, mut node] = after_a_cut();
+        node.receive(&owner.change(KEY, -40, 5_000));
+        if has_next_delta_first {
+            node.receive(&owner.change(KEY, 1, 5_000));
+        }
+        node.sync_from(&mut owner, 5_000);
+        node.receive(&owner.change(KEY, 30, 5_000));
+        assert_eq!(node.count(5_000), owner.count(5_000), "a delta came first: {has_next_delta_first}");
+    }
 }

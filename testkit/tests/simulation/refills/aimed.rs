@@ -112,6 +112,13 @@ impl Run {
         self.aim + if self.story.contains(&Crash) { millis(8_000) } else { millis(5_000) }
     }
 
+    /// Returns whether an obedient client can miss its permits, because a node has charged some of them too late. A node
+    /// does not notice a pause of up to 1.2 s, and dates the updates of that time at its end.
+    fn may_date_too_late(&self, cost: u64) -> bool {
+        let spent_in_pause = 0.8 * BURST as f64 * self.outage.div_duration_f64(self.setup.refill_time);
+        self.story.contains(&Pause) && self.outage <= millis(1_200) && cost as f64 + spent_in_pause > BURST as f64
+    }
+
     fn draw_critical_moment(&self, rng: &mut StdRng) -> Duration {
         if self.story == [Deploy] {
             let join = millis(10 * self.setup.delay);
@@ -206,7 +213,8 @@ async fn play(seed: u64) {
     if run.loss == 0.0 && !run.story.contains(&Cut) {
         for (key, calls) in service.calls().split_off(&FIRST_OBEDIENT) {
             let first_refusal = calls.iter().find(|call| call.answer != Answer::Admitted);
-            let is_wrong = first_refusal.is_some_and(|call| call.answer == Answer::OverQuota);
+            let is_wrong =
+                first_refusal.is_some_and(|call| call.answer == Answer::OverQuota && !run.may_date_too_late(call.cost));
             assert!(!is_wrong, "{context}\nthe obedient key {key} is refused: {first_refusal:?}");
         }
     }

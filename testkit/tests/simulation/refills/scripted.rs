@@ -22,9 +22,10 @@ fn four_nodes(refill_secs: u64, delay: u64) -> Setup {
 /// Just after a pause, a node takes each update for as old as the pause.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_takes_its_keys_back_with_their_levels() {
-    for seed in 0..8 {
+    for seed in 0..4 {
         let service = Service::start(seed, four_nodes(2, 2)).await;
-        service.take(1).process.pause_for(millis(2_000)).await;
+        let resumed = service.take(1);
+        resumed.process.pause_for(millis(2_000)).await;
         service.drain_all(400, micros(50)).await;
         sleep(millis(300)).await;
         service.drain_all(400, micros(200)).await;

@@ -127,6 +127,8 @@ impl Service {
             let decision = exact.check_n(key.to_be_bytes(), cost).await.expect("a decision");
             let answer = match decision.reason() {
                 None => Answer::Admitted,
+                // A call that has reached its timeout may have been withdrawn, whatever its refusal says.
+                Some(_) if service.now() - began >= TIMEOUT => Answer::TimedOut,
                 Some(Reason::OverQuota) => Answer::OverQuota,
                 Some(Reason::OwnerTimeout) => Answer::TimedOut,
                 Some(other) => panic!("a refusal with the reason {other:?}"),
