@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use peerlimit::{Configured, Limiter, Quota, Wait};
+use peerlimit::{Configured, Limiter, Quota, Wait, keys};
 use peerlimit_testkit::{
     process::{in_own_process, own_address},
     wait::{DEADLINE, eventually},
@@ -143,14 +143,54 @@ fn wait_outlasts_the_runtime_of_its_node() {
     });
 }
 
-#[test]
-fn blocking_wait_ends_on_the_only_worker_of_its_node() {
-    assert_ends(|| {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+/// Waits in a task of the runtime that also runs the node.
+fn assert_blocking_wait_ends_in_a_task(workers: usize) {
+    assert_ends(move || {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build().unwrap();
         let node = runtime.block_on(Limiter::builder(PACED).bind(own_address()).start()).unwrap();
         let waits = runtime.spawn(async move { (0..3).for_each(|_| node.until_ready_blocking("smtp").unwrap()) });
         runtime.block_on(waits).unwrap();
     });
+}
+
+#[test]
+fn blocking_wait_ends_on_the_only_worker_of_its_node() {
+    assert_blocking_wait_ends_in_a_task(1);
+}
+
+#[test]
+fn blocking_wait_ends_on_one_of_four_workers_of_its_node() {
+    assert_blocking_wait_ends_in_a_task(4);
+}
+
+#[allow(dead_code, unreachable_pub, reason = "the guide prints a program")]
+mod logins {
+    include!("../api/cluster/login_recipe/printed/logins.rs");
+
+    async fn verify(_name: &str, password: &str) -> Option<bool> {
+        Some(password == "secret")
+    }
+}
+
+/// The recipe drops the futures of its refunds.
+#[test]
+fn right_passwords_do_not_count_without_tokio() {
+    let nodes = three_nodes(PACED);
+    let services = nodes.each_ref().map(logins::Logins::new);
+    let client = [192, 0, 2, 7].into();
+    let network = keys::addr_with_ipv6_prefix(client, 48);
+    let users: Vec<_> = (0..10).map(|number| format!("user{number}")).collect();
+    for service in services.iter().cycle().take(10) {
+        for user in &users {
+            assert!(matches!(block_on(service.attempt(client, None, user, "secret")), logins::Outcome::LoggedIn));
+        }
+        eventually("the refunds have arrived", || {
+            nodes
+                .iter()
+                .map(|node| node.scope("login-pairs", Quota::per_hour(5)))
+                .all(|pairs| users.iter().all(|user| pairs.usage(keys::parts([&network, user.as_bytes()])).used == 0))
+        });
+    }
 }
 
 #[test]
@@ -163,8 +203,8 @@ fn wait_that_finds_its_permit_starts_no_thread() {
         threads.any(|thread| name(thread.unwrap()) == "peerlimit-tasks\n")
     };
     in_own_process(|| {
-        // So few permits are scarce: on the node, these callers take turns.
-        let nodes = three_nodes(Quota::per_day(7));
+        // If permits were scarce, the callers on the node would take turns, which needs a timer.
+        let nodes = three_nodes(Quota::per_day(100_000));
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         for limiter in [&Limiter::local(Quota::per_day(7)), &nodes[0]] {
             wait_in_each_way(limiter, "smtp");
