@@ -36,6 +36,11 @@ impl Limit {
         self.exact != "false"
     }
 
+    /// Returns whether each call takes a round trip to the owner.
+    pub(super) fn asks_owner(&self) -> bool {
+        self.exact == "true"
+    }
+
     /// Returns whether this is the server's `limit`. A list has one bucket and one window for each unit at most.
     pub(super) fn is(&self, limit: peerlimit_server::limit::Limit) -> bool {
         (self.unit, self.is_bucket) == (limit.unit, limit.burst.is_some())
@@ -77,6 +82,22 @@ impl Item {
         (0..pick(random, &[1, 2, 2, 3, 3])).map(|_| Self::draw(mode(random), random)).collect()
     }
 
+    /// Like [`Self::draw_all`], but a third of the files have two exact limits, and another third have a list with a short
+    /// approximate limit and a long exact one.
+    pub(super) fn draw_for_slow_links(random: &mut Random) -> Vec<Self> {
+        let limit = |random: &mut Random| Limit { has_debt: false, ..Self::draw(Mode::Quota, random).limits.remove(0) };
+        let item = |limits| Self { mode: Mode::Enforced, limits };
+        let [first, second] = [limit(random), limit(random)];
+        match random.random_range(0..3) {
+            0 => Self::draw_all(random),
+            1 => [first, second].map(|limit| item(vec![Limit { exact: "true", ..limit }])).into(),
+            _ => {
+                let long = Limit { unit: Unit::Month, exact: "true", size: first.size + 50, ..second };
+                vec![item(vec![Limit { unit: Unit::Hour, exact: "false", ..first }, long])]
+            }
+        }
+    }
+
     fn draw(mode: Mode, random: &mut Random) -> Self {
         let mut kinds: Vec<_> = UNITS.iter().flat_map(|unit| [(*unit, false), (*unit, true)]).collect();
         kinds.shuffle(random);
@@ -116,6 +137,15 @@ pub(super) struct Client {
 }
 
 impl Client {
+    /// Returns one client for each item, with room for at most so many permits.
+    fn for_each(number: usize, items: &[Item], room: u64) -> Vec<Self> {
+        let client = |(item, Item { limits, .. }): (usize, &Item)| {
+            let spent = limits.iter().map(|limit| limit.size).min().unwrap().saturating_sub(room);
+            Self { item, value: number.to_string(), spent, is_banned: false }
+        };
+        items.iter().enumerate().map(client).collect()
+    }
+
     pub(super) fn descriptor(&self, cost: u64) -> Descriptor {
         Descriptor { hits_addend: Some(cost), ..descriptor(&format!("k{}={}", self.item, self.value)) }
     }
@@ -132,6 +162,12 @@ pub(super) struct Call {
 }
 
 impl Call {
+    /// Returns a call that costs one permit for each client of [`Client::for_each`].
+    fn of_all(items: &[Item]) -> Self {
+        let costs = (0..items.len()).map(|client| (client, 1)).collect();
+        Self { instance: 0, costs, delay: Duration::ZERO, patience: None }
+    }
+
     pub(super) fn cost_for(&self, client: usize) -> Option<u64> {
         self.costs.iter().find(|(other, _)| *other == client).map(|(_, cost)| *cost)
     }
@@ -146,6 +182,8 @@ pub(super) struct Burst {
     pub(super) is_equal: bool,
     /// How long the peers of the first instance pause. It is well below the timeout.
     pub(super) pause: Option<Duration>,
+    /// Whether the callers are a proxy that admits a request if it gets no answer in time.
+    pub(super) fails_open: bool,
 }
 
 impl Burst {
@@ -191,6 +229,28 @@ impl Burst {
                 patience: leaves.then(|| Duration::from_millis(random.random_range(0..10))),
             });
         }
-        Self { counting: pick(random, &COUNTINGS), clients, calls, is_equal, pause }
+        Self { counting: pick(random, &COUNTINGS), clients, calls, is_equal, pause, fails_open: false }
+    }
+
+    /// Draws one call for each instance, which all compete for the last permit of each descriptor.
+    pub(super) fn draw_race(number: usize, items: &[Item], random: &mut Random) -> Self {
+        let calls = (0..INSTANCES).map(|instance| Call { instance, ..Call::of_all(items) }).collect();
+        let counting = if random.random() { Counting::Every } else { pick(random, &COUNTINGS) };
+        let clients = Client::for_each(number, items, 1);
+        Self { counting, clients, calls, is_equal: true, pause: None, fails_open: false }
+    }
+
+    /// Draws calls in turn, from a proxy that fails open after Envoy's default timeout.
+    pub(super) fn draw_failing_open(number: usize, items: &[Item], random: &mut Random) -> Self {
+        let patience = Duration::from_millis(20);
+        let call = |turn: u32| Call {
+            instance: turn as usize % INSTANCES,
+            delay: 2 * patience * turn,
+            patience: Some(patience),
+            ..Call::of_all(items)
+        };
+        let clients = Client::for_each(number, items, random.random_range(1..=10));
+        let calls = (0..20).map(call).collect();
+        Self { counting: pick(random, &COUNTINGS), clients, calls, is_equal: false, pause: None, fails_open: true }
     }
 }

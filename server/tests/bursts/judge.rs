@@ -1,8 +1,12 @@
 //! What the manual promises for a burst.
 
+use peerlimit::OnTimeout;
 use peerlimit_server::decide::{Counting, Outcome, Verdict};
 
-use super::draw::{Burst, Call, Item, Limit, Mode};
+use super::{
+    cluster::INSTANCES,
+    draw::{Burst, Call, Item, Limit, Mode},
+};
 
 /// One limit of one client, during a burst.
 #[derive(Clone, Debug)]
@@ -55,11 +59,14 @@ pub(super) struct Losses {
     pub(super) excess: u64,
     /// The refused calls that all their limits still have room for, if only admissions count.
     pub(super) refusals: u64,
+    /// The calls that a proxy has admitted without an answer, although a limit had no room for them.
+    pub(super) escapes: u64,
 }
 
 /// A burst that has ended.
 pub(super) struct Trial<'a> {
     pub(super) items: &'a [Item],
+    pub(super) on_timeout: OnTimeout,
     pub(super) burst: &'a Burst,
     pub(super) accounts: &'a [Account<'a>],
     /// One for each call. A caller that has left has none.
@@ -103,6 +110,10 @@ impl Trial<'_> {
             require(after >= least.min(limit.size), "each admission counts");
             let counts_only_admissions = *counting == Counting::Admitted && mode != Mode::Shadow && !has_leavers;
             require(!counts_only_admissions || after <= earned, "only admissions count");
+            if self.burst.fails_open && self.precedes_all_round_trips(account) {
+                let passed = self.passed().count() as u64;
+                require(after >= (before + passed).min(limit.size), "a call that passes without an answer counts");
+            }
             if is_doomed && !has_debt && account.has_room(before, &calls[0]) {
                 require(peak == before, "a call that is known to be refused holds no permit");
             }
@@ -115,7 +126,31 @@ impl Trial<'_> {
         if self.burst.is_equal && self.is_joint() {
             require(self.losses().refusals == 0, "equal calls get the room of the tightest limit", None);
         }
+        if self.is_race_for_two_owners() {
+            require(self.losses().refusals == 0, "two owners give their last permits to the same call", None);
+        }
         faults
+    }
+
+    /// Returns whether an approximate limit is asked first, and no other limit causes a refund.
+    fn precedes_all_round_trips(&self, account: &Account<'_>) -> bool {
+        let room = |it: &Account<'_>| it.limit.size - it.before;
+        let is_wider = |it: &Account<'_>| {
+            let has_room = room(it) >= room(account).max(self.burst.calls.len() as u64);
+            it.client == account.client && it.limit.unit.seconds() > account.limit.unit.seconds() && has_room
+        };
+        !account.limit.is_exact()
+            && self.accounts.iter().all(|it| it.mode == Mode::Enforced && !it.limit.has_debt)
+            && self.accounts.iter().all(|it| std::ptr::eq(it, account) || is_wider(it))
+    }
+
+    /// Returns whether one call on each instance asks the same two owners. The call at the first owner is then a round
+    /// trip ahead of the others, unless its limit fails closed, and so waits for a second instance.
+    fn is_race_for_two_owners(&self) -> bool {
+        let Burst { is_equal, pause, calls, .. } = self.burst;
+        let is_plain = |it: &Account<'_>| it.mode == Mode::Enforced && it.limit.asks_owner() && !it.limit.has_debt;
+        let is_race = *is_equal && pause.is_none() && calls.len() == INSTANCES && self.on_timeout == OnTimeout::Decide;
+        is_race && self.accounts.len() == 2 && self.accounts.iter().all(is_plain)
     }
 
     /// Returns whether the burst's calls are equal, and each count depends only on whether a call is admitted.
@@ -144,6 +179,11 @@ impl Trial<'_> {
     pub(super) fn losses(&self) -> Losses {
         let mut losses = Losses::default();
         let mut used: Vec<_> = self.accounts.iter().map(|account| account.before + self.sold(account)).collect();
+        let unanswered = self.passed().filter(|(_, verdict)| verdict.is_none());
+        for (call, _) in unanswered {
+            losses.escapes += u64::from(!fits(self.burst, self.accounts, &used, call));
+            self.count(call, &mut used);
+        }
         for (account, earned) in self.accounts.iter().zip(&used) {
             if account.mode == Mode::Shadow || account.limit.has_debt {
                 continue;
@@ -157,12 +197,22 @@ impl Trial<'_> {
         for (call, _) in self.answers().filter(|(_, verdict)| !verdict.allowed) {
             if fits(self.burst, self.accounts, &used, call) {
                 losses.refusals += 1;
-                for (account, used) in self.accounts.iter().zip(&mut used) {
-                    *used += call.cost_for(account.client).unwrap_or(0);
-                }
+                self.count(call, &mut used);
             }
         }
         losses
+    }
+
+    fn count(&self, call: &Call, used: &mut [u64]) {
+        for (account, used) in self.accounts.iter().zip(used) {
+            *used += call.cost_for(account.client).unwrap_or(0);
+        }
+    }
+
+    /// Returns the calls that reach the service.
+    fn passed(&self) -> impl Iterator<Item = (&Call, &Option<Verdict>)> {
+        let passes = |verdict: &Option<Verdict>| verdict.as_ref().map_or(self.burst.fails_open, |it| it.allowed);
+        self.burst.calls.iter().zip(self.verdicts).filter(move |(_, verdict)| passes(verdict))
     }
 
     fn answers(&self) -> impl Iterator<Item = (&Call, &Verdict)> {

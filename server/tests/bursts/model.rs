@@ -28,10 +28,26 @@ type Report = BTreeMap<String, (u64, Losses)>;
 
 #[test]
 fn limits_count_only_what_they_have_sold() {
+    play_all(Links::Fast);
+}
+
+#[test]
+fn limits_hold_on_slow_links_and_behind_a_proxy_that_fails_open() {
+    play_all(Links::Slow);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Links {
+    Fast,
+    /// A round trip takes longer than Envoy waits, but an exact limit does not time out.
+    Slow,
+}
+
+fn play_all(links: Links) {
     let report = Mutex::new(Report::new());
     let play_seed = |seed, _| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        let faults = runtime.block_on(play(seed, &report));
+        let faults = runtime.block_on(play(seed, links, &report));
         assert!(faults.is_empty(), "seed {seed}:\n{}", faults.join("\n"));
     };
     // Also prints the report if a seed fails.
@@ -49,40 +65,54 @@ impl Drop for Printer<'_> {
     }
 }
 
-async fn play(seed: u64, report: &Mutex<Report>) -> Vec<String> {
+async fn play(seed: u64, links: Links, report: &Mutex<Report>) -> Vec<String> {
     let mut random = Random::seed_from_u64(seed);
-    let items = Item::draw_all(&mut random);
+    let items = if links == Links::Slow { Item::draw_for_slow_links(&mut random) } else { Item::draw_all(&mut random) };
     let rules: Vec<_> = items.iter().enumerate().map(|(index, item)| item.text(index)).collect();
     let on_timeout = if random.random() { OnTimeout::Decide } else { OnTimeout::Refuse };
-    let cluster = Cluster::start(&Network::new(seed), &rules, on_timeout).await;
+    let network = Network::new(seed);
+    let cluster = Cluster::start(&network, &rules, on_timeout).await;
+    if links == Links::Slow {
+        let delay = [15, 30, 60, 80][random.random_range(0..4)];
+        network.set_delay_millis(delay..=delay + 1);
+    }
 
     let mut faults = Vec::new();
     for number in 0..BURSTS_PER_SEED {
-        let burst = Burst::draw(number, &items, &mut random);
+        let burst = match links {
+            Links::Fast => Burst::draw(number, &items, &mut random),
+            Links::Slow if number % 2 == 0 => Burst::draw_race(number, &items, &mut random),
+            Links::Slow => Burst::draw_failing_open(number, &items, &mut random),
+        };
         let mut accounts = prepare(&cluster, &items, &burst).await;
         let verdicts = send(&cluster, &burst, &mut accounts).await;
-        let trial = Trial { items: &items, burst: &burst, accounts: &accounts, verdicts: &verdicts };
+        let trial = Trial { items: &items, on_timeout, burst: &burst, accounts: &accounts, verdicts: &verdicts };
         if let Some(fault) = trial.faults().first() {
             let Burst { counting, is_equal, pause, calls, .. } = &burst;
             let calls = format!("{} calls like {:?}", calls.len(), calls[0]);
             faults.push(format!("{fault}\n  {counting:?}, equal: {is_equal}, pause: {pause:?}, {calls}\n  {rules:?}"));
         }
-        add(&mut report.lock().unwrap(), &trial);
+        add(&mut report.lock().unwrap(), links, &trial);
     }
     faults
 }
 
-fn add(report: &mut Report, trial: &Trial<'_>) {
+fn add(report: &mut Report, links: Links, trial: &Trial<'_>) {
     let kind = match trial.burst {
+        Burst { fails_open: true, .. } => "proxy fails open",
+        _ if links == Links::Slow => "slow race",
         _ if trial.is_orderly() => "orderly",
         Burst { is_equal: true, .. } => "equal",
         Burst { calls, .. } if calls.iter().any(|call| call.patience.is_some()) => "callers leave",
         _ => "mixed",
     };
     let (bursts, sum) = report.entry(format!("{:?}, {kind}", trial.burst.counting)).or_default();
-    let Losses { permits, excess, refusals } = trial.losses();
+    let Losses { permits, excess, refusals, escapes } = trial.losses();
     *bursts += 1;
-    *sum = Losses { permits: sum.permits + permits, excess: sum.excess + excess, refusals: sum.refusals + refusals };
+    sum.permits += permits;
+    sum.excess += excess;
+    sum.refusals += refusals;
+    sum.escapes += escapes;
 }
 
 /// Spends what the clients have spent before the burst, and bans the banned ones.

@@ -11,7 +11,7 @@ use peerlimit_server::{
     proto::Descriptor,
 };
 use peerlimit_testkit::virtual_net::{TIMEOUT, network};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, INSTANCES, settle};
 use crate::support::descriptor;
@@ -213,7 +213,7 @@ async fn spent_list_leaves_the_last_permit_to_a_colleague() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_owners_of_three_descriptors_cost_one_timeout() {
+async fn silent_owners_of_three_descriptors_cost_three_timeouts() {
     let items =
         ["a", "b", "c"].map(|key| format!("key: {key}, rate_limit: {{unit: day, requests_per_unit: 9, exact: true}}"));
     let cluster = start(&[&items[0], &items[1], &items[2]]).await;
@@ -224,8 +224,7 @@ async fn silent_owners_of_three_descriptors_cost_one_timeout() {
     assert!(!one.await.unwrap().allowed);
     let timeout = start.elapsed();
     assert!(three.await.unwrap().statuses.iter().all(|status| status.outcome.refuses()));
-    // The first descriptor has a head start.
-    assert_eq!(start.elapsed(), timeout + TIMEOUT / 10);
+    assert_eq!(start.elapsed(), 3 * timeout);
 }
 
 #[tokio::test(start_paused = true)]
@@ -252,6 +251,21 @@ async fn two_owners_admit_the_same_calls_of_a_burst() {
     for value in 0..ROUNDS {
         let verdicts = cluster.burst(INSTANCES, &vec![request(&["a", "b"], value, 1); 48], Every).await;
         assert_eq!(admitted(&verdicts), 16);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn distant_owners_give_their_last_permits_to_the_same_call() {
+    for (exact, delay) in [("true", 80), ("mostly_local", 60)] {
+        let items = ["a", "b"]
+            .map(|key| format!("{{key: {key}, rate_limit: {{unit: day, requests_per_unit: 1, exact: {exact}}}}}"));
+        let network = network();
+        let cluster = Cluster::start(&network, &items, OnTimeout::Decide).await;
+        network.set_delay_millis(delay..=delay);
+        for value in 0..60 {
+            let verdicts = cluster.burst(INSTANCES, &vec![request(&["a", "b"], value, 1); INSTANCES], Every).await;
+            assert_eq!(admitted(&verdicts), 1, "exact: {exact}, customer {value}");
+        }
     }
 }
 
@@ -287,7 +301,7 @@ async fn users_of_a_spent_team_do_not_wait_a_month() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn caller_that_leaves_pays_for_no_limit_that_it_has_passed() {
+async fn caller_that_leaves_pays_for_each_limit_that_it_has_passed() {
     let items = [("approximate", 2, false), ("near", 5, true), ("far", 9, true)].map(|(key, size, exact)| {
         format!("{{key: {key}, rate_limit: {{unit: day, requests_per_unit: {size}, exact: {exact}}}}}")
     });
@@ -301,7 +315,25 @@ async fn caller_that_leaves_pays_for_no_limit_that_it_has_passed() {
     assert_eq!(cluster.used("near", near).await, 1);
     call.abort();
     settle().await;
-    assert_eq!([cluster.used("approximate", near).await, cluster.used("near", near).await], [0, 0]);
+    assert_eq!([cluster.used("approximate", near).await, cluster.used("near", near).await], [1, 1]);
+}
+
+/// Envoy waits for 20 ms by default, and then admits the request.
+#[tokio::test(start_paused = true)]
+async fn approximate_limit_holds_behind_a_proxy_that_fails_open_before_an_owner_answers() {
+    let limits = "{unit: hour, requests_per_unit: 5}, {unit: month, requests_per_unit: 1000, exact: true}";
+    let network = network();
+    let cluster = Cluster::start(&network, &[format!("{{key: k, rate_limit: [{limits}]}}")], OnTimeout::Decide).await;
+    network.set_delay_millis(15..=15);
+    for value in 0..ROUNDS {
+        let mut passed = 0;
+        for _ in 0..20 {
+            let descriptors = request(&["k"], value, 1);
+            let answer = timeout(Duration::from_millis(20), cluster.servers[0].decide("d", &descriptors, 1, Every));
+            passed += u64::from(answer.await.map_or(true, |verdict| verdict.unwrap().allowed));
+        }
+        assert_eq!(passed, 5, "{value}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,16 +6,16 @@ use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use super::{
-    Site,
+    DAY, Site,
     configs::{printed, replaced},
     daily,
-    programs::Kind,
+    programs::{Kind, Port, Proxy, Service},
 };
 use crate::{
     curl::curl,
     grpc::{PREFACE, frame},
     long_descriptors,
-    support::{eventually, wait_for},
+    support::{Folder, Server, avoid_the_end_of, eventually, wait_for},
 };
 
 const KEY: &str = "masked_remote_address";
@@ -103,6 +103,39 @@ fn clients_that_leave_keep_the_shared_connection_open() {
 
     assert_eq!(site.statuses("/", &[]), [200]);
     assert_eq!(wait_for("the connection", connection).0, before);
+}
+
+/// With its defaults, Envoy admits a request after 20 ms, and cancels its call.
+#[cfg(unix)]
+#[test]
+#[ignore = "needs envoy"]
+fn an_approximate_limit_holds_while_envoy_fails_open_before_a_slow_owner() {
+    avoid_the_end_of(DAY);
+    let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
+    let limits = "{unit: day, requests_per_unit: 5}, {unit: year, requests_per_unit: 1000, exact: true}";
+    let rules =
+        folder.write("rules.yaml", format!("domain: web\ndescriptors: [{{key: {KEY}, rate_limit: [{limits}]}}]"));
+    let start = |flag: String| {
+        Server::start_with(&rules, &["--exact-timeout=60s", &flag], &[("PEERLIMIT_SUSPICION_TIMEOUT", "10m")])
+    };
+    let server = start(format!("--grpc-port={}", port.number()));
+    let owners = [(); 2].map(|()| start(format!("--peers={}", server.address("gossip"))));
+    let envoy = Proxy::start_edited(Kind::Envoy, &port, &service, |text| {
+        replaced(
+            &replaced(text, "failure_mode_deny: true", "failure_mode_deny: false"),
+            "timeout: 3s",
+            "timeout: 0.02s",
+        )
+    });
+    server.wait_for_log("member up", 2);
+    owners.iter().for_each(|owner| owner.signal("STOP"));
+    // The paused instances own the year of most of these clients.
+    for client in 20..32 {
+        let status = |_| curl(envoy.address(), "/", &["--interface", &format!("127.0.0.{client}")]).status;
+        // On a busy machine, Envoy also admits calls that the server has not read yet.
+        let passed = (0..200).map(status).position(|status| status == 429);
+        assert!(passed.is_some_and(|passed| passed >= 5), "client {client}: {passed:?}");
+    }
 }
 
 #[test]
