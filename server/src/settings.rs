@@ -2,20 +2,20 @@
 
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use axum::http::HeaderName;
 use clap::{Args, ValueEnum};
 use tracing::level_filters::LevelFilter;
 
 use crate::{
     cluster,
-    decide::MILLION,
+    decide::{self, MILLION},
     listener::MAX_CONNECTIONS,
     rules::Dialect,
     tls,
-    variables::{switch, variable},
+    variables::{self, switch, variable},
 };
 
 // The headings in the help, for flags whose struct has no common heading.
@@ -144,6 +144,10 @@ pub(crate) struct Ports {
     /// A connection is closed after 3 minutes without a request, or 1 minute in which its client does not read.
     #[arg(long, env = "PORT", default_value_t = 8080, verbatim_doc_comment)]
     pub(crate) port: u16,
+    #[arg(skip)]
+    pub(crate) is_host_given: bool,
+    #[arg(skip)]
+    pub(crate) is_port_given: bool,
     /// The address for gRPC
     #[arg(long, env = "GRPC_HOST", value_name = "HOST", default_value = "127.0.0.1")]
     pub(crate) grpc_host: String,
@@ -221,6 +225,46 @@ pub(crate) struct Envoy {
     pub(crate) remaining_header: HeaderName,
     #[arg(long, env = "LIMIT_RESET_HEADER", default_value = "RateLimit-Reset", hide = true)]
     pub(crate) reset_header: HeaderName,
+}
+
+/// The settings that follow from several flags and variables.
+pub(crate) struct Resolved {
+    /// For the gRPC, HTTP and admin ports.
+    pub(crate) tls: [Option<tls::Settings>; 3],
+    pub(crate) node: cluster::Settings,
+}
+
+impl Serve {
+    /// Rejects flags and variables that contradict each other, or are out of range. Opens no file and no port.
+    pub(crate) fn resolve(&self) -> anyhow::Result<Resolved> {
+        variables::reject_unsupported()?;
+        ensure!(
+            !(self.source.mostly_local && self.refuse_on_timeout),
+            "--mostly-local cannot be combined with --refuse-on-timeout; remove it, and set `exact: mostly_local` in single \
+             rules"
+        );
+        self.exact_timeout.map(decide::check_exact_timeout).transpose()?;
+        let tls = self.tls.settings()?;
+        let [.., admin_tls] = &tls;
+        ensure!(
+            self.ports.admin.is_some() || (admin_tls.is_none() && self.ports.admin_token_file.is_none()),
+            "the token and TLS of the admin port need --admin"
+        );
+        Ok(Resolved { tls, node: self.cluster.settings()? })
+    }
+}
+
+impl Ports {
+    /// Returns whether a given `--host` or `--port` names another address than this one.
+    pub(crate) fn contradict(&self, address: SocketAddr) -> bool {
+        let ip = address.ip();
+        let is_same_host = match self.host.trim_matches(['[', ']']) {
+            "localhost" => ip.is_loopback(),
+            "" | "::" => ip.is_unspecified(),
+            host => host.parse() == Ok(ip),
+        };
+        (self.is_host_given && !is_same_host) || (self.is_port_given && ![0, address.port()].contains(&self.port))
+    }
 }
 
 impl Source {

@@ -184,3 +184,19 @@ fn a_ban_that_may_refuse_nothing_prints_no_success() {
         assert!(text.starts_with(start) && text.contains("\nwarning: ") == is_doubtful, "{entries:?}: {text}");
     }
 }
+
+#[test]
+fn a_ban_of_an_ipv6_network_names_the_mask_that_it_needs() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("rules.yaml", RULES.replace("user", "masked_remote_address")), &ADMIN);
+    for (value, bits) in [
+        ("2001:db8:1::/48", Some("48")),
+        ("2001:db8:1::7", Some("64 or 128")),
+        ("2001:db8:1::/64", None),
+        ("192.0.2.7", None),
+    ] {
+        let text = server.command(&["ban", "--duration=1h", "web", &format!("masked_remote_address={value}")]);
+        let named = text.split_once("mask has ").and_then(|(_, rest)| Some(rest.split_once(" bits")?.0));
+        assert_eq!((named, text.starts_with("banned for")), (bits, bits.is_none()), "{value}: {text}");
+    }
+}

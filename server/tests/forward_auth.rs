@@ -273,3 +273,31 @@ fn a_range_that_is_smaller_than_the_prefix_is_logged() {
     assert_eq!(ask(&server, "/forward_auth/web/ip=masked_remote_address:48", &["x-forwarded-for: ::1"]).status, 200);
     server.wait_for_log(r#"value="2001:db8:1::/64" others=0"#, 1);
 }
+
+#[test]
+fn a_number_that_is_probably_meant_otherwise_causes_a_warning() {
+    let folder = Folder::new();
+    let rule = |key| format!("- {{key: {key}, rate_limit: {{unit: day, requests_per_unit: 99}}}}\n");
+    let rules = format!("domain: d\ndescriptors:\n{}{}", rule("remote_address"), rule("masked_remote_address"));
+    let server = Server::start(&folder.write("rules.yaml", rules), &[]);
+    let entries = [
+        ("masked_remote_address:48", None),
+        ("masked_remote_address:48:2", None),
+        ("remote_address:2", None),
+        ("masked_remote_address:24", Some("only to IPv6")),
+        ("masked_remote_address:32", Some("only to IPv6")),
+        ("masked_remote_address:64:24", Some("number of proxies")),
+        ("remote_address:48", Some("number of proxies")),
+    ];
+    for (entry, _) in entries {
+        let path = format!("/forward_auth/d/{entry}");
+        assert_eq!(get(server.address("http"), &path, &["x-forwarded-for: 192.0.2.7"]).status, 200, "{entry}");
+    }
+    server.wait_for_log("d/remote_address:48", 1);
+    let log = server.log();
+    for (entry, warning) in entries {
+        let lines: Vec<_> = log.lines().filter(|line| line.contains(&format!("\"d/{entry}\""))).collect();
+        assert_eq!(lines.len(), usize::from(warning.is_some()), "{entry}: {log}");
+        assert!(warning.is_none_or(|warning| lines[0].contains(warning)), "{entry}: {log}");
+    }
+}

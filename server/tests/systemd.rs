@@ -62,6 +62,76 @@ fn requests_wait_in_an_inherited_socket_for_the_next_process() {
 }
 
 #[test]
+fn a_host_or_port_that_the_socket_overrides_causes_a_warning() {
+    let folder = Folder::new();
+    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+    let same_port = format!("--port={}", socket.local_addr().unwrap().port());
+    for (flags, warns) in [
+        (&[][..], false),
+        (&[&*same_port, "--host=127.0.0.1"], false),
+        (&["--host=localhost"], false),
+        (&["--port=1"], true),
+        (&["--host=0.0.0.0"], true),
+    ] {
+        let server =
+            Server::spawn(activated(&folder, socket.try_clone().unwrap()).env_remove("PORT").args(flags)).ready();
+        assert_eq!(server.log().contains("ignoring --host and --port"), warns, "{flags:?}");
+    }
+}
+
+/// Runs the command with which our unit reloads, with these words in `FLAGS`.
+fn reload(folder: &Folder, flags: &str) -> (bool, String) {
+    let unit = include_str!("../examples/systemd/peerlimit.service");
+    let line = unit.lines().find(|line| line.starts_with("ExecReload=")).unwrap().replace("$FLAGS", flags);
+    let output = program().args(line.split_whitespace().skip(1)).current_dir(folder.path()).output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[test]
+fn a_reload_checks_each_file_of_the_next_start() {
+    let folder = Folder::new();
+    folder.write("rules.yaml", yearly(2));
+    let second = yearly(2).replace("domain: d", "domain: accounts");
+    folder.write("right.yaml", &second);
+    folder.write("typo.yaml", second.replace("unit:", "unti:"));
+    for flags in ["FILE --stop-increment", "--stop-increment FILE", "FILE"] {
+        let (is_valid, text) = reload(&folder, &flags.replace("FILE", "typo.yaml"));
+        assert!(!is_valid && text.contains("typo.yaml:"), "{flags}: {text}");
+        let (is_valid, text) = reload(&folder, &flags.replace("FILE", "right.yaml"));
+        assert!(is_valid && text.contains("valid; domains: 2"), "{flags}: {text}");
+    }
+}
+
+#[test]
+fn a_reload_rejects_the_flags_that_would_stop_the_next_start() {
+    let folder = Folder::new();
+    folder.write("rules.yaml", yearly(2));
+    for (flags, cause) in [
+        ("--mostly-local --refuse-on-timeout", "cannot be combined"),
+        ("--admin-token-file token", "need --admin"),
+        ("--http-tls-cert cert.pem", "needs both"),
+        ("--exact-timeout 0s", "exact timeout"),
+        ("--max-memory much", "much"),
+    ] {
+        let (is_valid, text) = reload(&folder, flags);
+        assert!(!is_valid && text.contains(cause), "{flags}: {text}");
+    }
+}
+
+#[test]
+fn a_reload_opens_no_port_and_no_snapshot() {
+    let folder = Folder::new();
+    folder.write("rules.yaml", yearly(2));
+    let snapshot = folder.write("counts", "not a snapshot");
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, port) = taken.local_addr().map(|address| (address, address.port())).unwrap();
+    let flags = format!("--snapshot counts --port {port} --grpc-port {port} --gossip {address} --admin {address}");
+    let (is_valid, text) = reload(&folder, &flags);
+    assert!(is_valid, "{text}");
+    assert_eq!(std::fs::read(snapshot).unwrap(), b"not a snapshot");
+}
+
+#[test]
 fn a_request_whose_proxy_has_given_up_does_not_count() {
     let folder = Folder::new();
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();

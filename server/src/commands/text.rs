@@ -101,7 +101,10 @@ pub(super) fn status(status: &Status) -> String {
         row("instance", &status.health),
         row("rules", format!("domains: {}, rules: {}", rules.domains, rules.rules)),
     ];
-    rows.extend(status.problems.iter().flat_map(|it| [row("problem", &it.description), row("remedy", &it.remedy)]));
+    for problem in &status.problems {
+        rows.push(row("problem", format!("{}: {}", problem.kind, problem.description)));
+        rows.push(row("remedy", &problem.remedy));
+    }
     rows.extend(rules.stale.iter().flat_map(|causes| causes.lines()).map(|cause| row("stale", cause)));
     let outvoted_by = status.clock_outvoted_by_millis;
     if outvoted_by != 0 {

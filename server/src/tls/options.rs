@@ -54,8 +54,8 @@ pub(crate) struct Settings {
 
 impl Options {
     /// Returns the settings of the gRPC, HTTP and admin ports. A port without TLS has none.
-    pub(crate) fn settings(self) -> anyhow::Result<[Option<Settings>; 3]> {
-        let [mut grpc, http, admin] = self.0;
+    pub(crate) fn settings(&self) -> anyhow::Result<[Option<Settings>; 3]> {
+        let [mut grpc, http, admin] = self.0.clone();
         let use_tls = variable(USE_TLS).unwrap_or_default();
         if switch(&use_tls).map_err(|rule| anyhow!("{USE_TLS} {rule}, got {}", quoted(&use_tls)))? {
             for (value, name) in grpc.iter_mut().zip(VARIABLES) {
