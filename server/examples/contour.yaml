@@ -2,6 +2,7 @@
 # It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
 # Contour sends the whole address, so a client with an IPv6 network gets a fresh count for each of its addresses.
 # Rely on this limit only if clients reach Contour over IPv4.
+# Its refusals have no `Cache-Control`, so a CDN in front of Contour must not store a 429.
 # Behind a load balancer, set `network.num-trusted-hops`; see docs/envoy.md.
 apiVersion: projectcontour.io/v1alpha1
 kind: ExtensionService

@@ -1,6 +1,7 @@
 //! The configurations of the guide, with real proxies and curl as the client.
 
 mod balancers;
+mod caches;
 mod configs;
 mod cors;
 mod envoy;

@@ -13,7 +13,7 @@ use super::{
     programs::{Kind, Port},
     users::with_limit_by_user,
 };
-use crate::curl::curl;
+use crate::{curl::curl, support::Folder};
 
 const GRPC: &str = "application/grpc+proto";
 
@@ -52,6 +52,7 @@ fn assert_refuses_calls(kind: Kind, site: &Site, address: SocketAddr) {
     assert_eq!(refused.status(), 429, "{kind:?}");
     assert!(refused.headers().get_all("content-type").iter().eq(["application/grpc"]), "{kind:?}: {refused:?}");
     assert!(["retry-after", "ratelimit"].iter().all(|name| refused.headers().contains_key(*name)), "{refused:?}");
+    assert!(refused.headers().get_all("cache-control").iter().eq(["no-store"]), "{kind:?}: {refused:?}");
 
     for (method, content) in [("GET", GRPC), ("POST", "application/json"), ("POST", "application/grpc-web")] {
         assert_eq!(send(address, method, content).status(), 429, "{kind:?}: {method} {content}");
@@ -101,6 +102,27 @@ fn nginx_lets_a_site_choose_the_type_of_its_refusals() {
     assert_refuses_calls(Kind::Nginx, &site, address);
     let reply = curl(site.proxy.address(), "/", &["--header", "Accept: application/json"]);
     assert_eq!((reply.status, reply.field("content-type"), &*reply.body), (429, Some("application/json"), "{}"));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_refuses_a_large_call_that_its_location_allows_with_429() {
+    let folder = Folder::new();
+    let body = format!("@{}", folder.write("body", "a".repeat(2_000_000)).display());
+    let kind = format!("Content-Type: {GRPC}");
+    let options = ["--data", &body, "--header", "Expect:", "--header", "Cookie: ann", "--header", &kind];
+    let allow = |text: &str| {
+        let locations = ["location / {", "location = /session {"];
+        locations.iter().fold(text.to_owned(), |text, it| text.replace(it, &format!("{it} client_max_body_size 10m;")))
+    };
+    let by_address = Site::start(Kind::Nginx, &daily("remote_address", 1), allow);
+    let rules = daily("remote_address", 99) + &replaced(printed("user-rule.yaml"), "1000", "1");
+    let by_user = Site::start(Kind::Nginx, &rules, |text| allow(&with_limit_by_user(Kind::Nginx, text)));
+    for site in [by_address, by_user] {
+        assert_eq!(site.statuses("/", &["--header", "Cookie: ann"]), [200]);
+        let refused = curl(site.proxy.address(), "/", &options);
+        assert_eq!((refused.status, refused.field("grpc-status")), (429, Some("8")));
+    }
 }
 
 /// Users have copied this file from 0.1.13.
