@@ -90,6 +90,7 @@ fn a_flood_evicts_no_counts_of_a_smaller_scope() {
         ask("address", batch, 1);
     }
     server.wait_for_log("no room for all keys", 1);
+    server.wait_for_log(r#"problem="short_of_memory""#, 1);
     assert_eq!(ask("customer", 0, 0), [Some(700_000); 100]);
     assert_eq!(ask("login", 0, 0), [Some(1); 100]);
 }

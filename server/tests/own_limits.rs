@@ -151,4 +151,5 @@ fn other_rules_for_a_zone_are_reported_beside_its_neighbour() {
     second.wait_for_log("member up", 1);
     assert_eq!(second.ask("west", "ann", 9), (200, 0));
     first.wait_for_log("other time zone rules", 1);
+    first.wait_for_log(r#"problem="time_zones_differ""#, 1);
 }

@@ -38,6 +38,8 @@ fn status_shows_other_rules_stale_rules_and_failing_snapshots() {
     eventually("the table", || first.command(&["status"]).contains(" other  stale rules, snapshot failing\n"));
     let own = second.command(&["status"]);
     assert!(own.contains("\nstale     ") && own.contains("b.yaml:") && own.contains("\nsnapshot  failing"), "{own}");
+    assert!(own.contains("\nproblem   snapshot_failing: "), "{own}");
+    second.wait_for_log(r#"problem="snapshot_failing""#, 1);
 
     replace(&yearly(5));
     becomes(true, false, true);

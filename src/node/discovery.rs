@@ -18,6 +18,7 @@ use tokio::{
 use crate::{
     discovery::{DynDiscoverer, Listed, why_unreachable},
     gossip::CountsStatus,
+    gossip::ProblemKind,
 };
 
 use super::{
@@ -191,7 +192,7 @@ fn note_failure(error: &str, is_failing: &mut bool, shared: &Status) {
     if std::mem::replace(is_failing, true) {
         log!(debug, error, "discovery still failing");
     } else {
-        log!(warn, error, "discovery failed; retrying");
+        log!(warn, problem = ProblemKind::DiscoveryFailing.as_str(), error, "discovery failed; retrying");
         shared.failing_discoverers.fetch_add(1, Relaxed);
     }
 }

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::{
     bucket::Timestamp,
+    gossip::ProblemKind,
     gossip::{Problem, SnapshotState},
     snapshot::{self, Fingerprint, LockEngine},
     table::Table,
@@ -184,7 +185,7 @@ impl Saver {
         let now = self.shared.counts.clock.now();
         let begins = self.shared.saves.lock().inspect(now);
         if begins {
-            log!(error, waited = ?Saves::LONGEST, "saving a snapshot hangs; keeping the last good file; check the disk");
+            log!(error, problem = ProblemKind::SnapshotFailing.as_str(), waited = ?Saves::LONGEST, "saving a snapshot hangs; keeping the last good file; check the disk");
         }
     }
 
@@ -287,7 +288,9 @@ impl Shared {
             Ok(()) if is_current => {}
             Ok(()) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
             Err(_) if before.has_last_failed => {}
-            Err(error) => log!(error, ?path, %error, "cannot save a snapshot; keeping the last good file"),
+            Err(error) => {
+                log!(error, problem = ProblemKind::SnapshotFailing.as_str(), ?path, %error, "cannot save a snapshot; keeping the last good file")
+            }
         }
         result
     }

@@ -16,3 +16,20 @@ fn guide_has_one_row_for_each_problem() {
     rows.sort_unstable();
     assert_eq!(rows, kinds);
 }
+
+/// The layers that do not use `gossip` cannot name a `ProblemKind`, so their warnings spell it.
+#[test]
+fn warnings_name_only_problems_that_the_guide_has() {
+    let sources = [
+        include_str!("../../src/stores/outage.rs"),
+        include_str!("../../src/table/bans/mod.rs"),
+        include_str!("../../src/table/calendar/zone_check.rs"),
+        include_str!("../../src/table/rules/caller_quota.rs"),
+        include_str!("../../src/table/shortage.rs"),
+        include_str!("../../src/table/tiers/mod.rs"),
+    ];
+    for source in sources {
+        let name = source.split_once("problem = \"").unwrap().1.split_once('"').unwrap().0;
+        assert!(include_str!("../../src/guide/operations.md").contains(&format!("\n| `{name}` |")), "{name}");
+    }
+}

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, ScopeId, Version},
+    gossip::ProblemKind,
     gossip::{
         Member, Origin,
         clocks::PeerClock,
@@ -106,7 +107,7 @@ impl Peer {
         if are_equal {
             tracing::info!(addr = %self.addr, "peer hashes keys like this node again");
         } else {
-            tracing::warn!(addr = %self.addr, "peer hashes keys with another secret; limits are not shared with it");
+            tracing::warn!(problem = ProblemKind::MismatchedPeers.as_str(), addr = %self.addr, "peer hashes keys with another secret; limits are not shared with it");
         }
     }
 }

@@ -315,7 +315,11 @@ fn unlock_and_report(mut list: RwLockWriteGuard<'_, List>) {
     drop(list);
     match (was_full, is_full) {
         (false, true) => {
-            tracing::warn!(most, "no room for more bans; further keys are limited by their quota; raise max_memory");
+            tracing::warn!(
+                problem = "bans_full",
+                most,
+                "no room for more bans; further keys are limited by their quota; raise max_memory"
+            );
         }
         (true, false) => tracing::info!("there is room for bans again"),
         (false, false) | (true, true) => {}

@@ -68,6 +68,7 @@ impl Table {
         let until = now.saturating_add(ZoneCheck::REPORTED_FOR).raw();
         if differs && self.calendar.zone_check.0.swap(until, Relaxed) == 0 {
             tracing::warn!(
+                problem = "time_zones_differ",
                 scope = spec.name(),
                 window_end = end,
                 "received counts with other time zone rules; nodes count apart until their zones and tzdata are equal"

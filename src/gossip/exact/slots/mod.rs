@@ -32,6 +32,7 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
+    gossip::ProblemKind,
     gossip::{
         core::Core,
         wire::{Claims, MAX_CLAIMS, SlotMessage, Tag},
@@ -230,9 +231,13 @@ impl InFlight<'_> {
         match status {
             InFlightStatus::Normal => tracing::info!("in-flight limits are back to normal"),
             InFlightStatus::OwnerTimeouts => {
-                tracing::warn!("an owner of in-flight slots did not answer in time; applying on_timeout");
+                tracing::warn!(
+                    problem = ProblemKind::InFlightTrouble.as_str(),
+                    "an owner of in-flight slots did not answer in time; applying on_timeout"
+                );
             }
             InFlightStatus::ShortOfMemory => tracing::warn!(
+                problem = ProblemKind::InFlightTrouble.as_str(),
                 keys = Slots::MAX,
                 claims = Registry::MAX_GRANTING,
                 "too many keys or callers in in-flight limits; granting no slots for further keys"
