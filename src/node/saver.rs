@@ -185,7 +185,10 @@ impl Saver {
         let now = self.shared.counts.clock.now();
         let begins = self.shared.saves.lock().inspect(now);
         if begins {
-            log!(error, problem = ProblemKind::SnapshotFailing.as_str(), waited = ?Saves::LONGEST, "saving a snapshot hangs; keeping the last good file; check the disk");
+            log!(
+                error, problem = ProblemKind::SnapshotFailing.as_str(), waited = ?Saves::LONGEST,
+                "saving a snapshot hangs; keeping the last good file; check the disk"
+            );
         }
     }
 
@@ -289,7 +292,10 @@ impl Shared {
             Ok(()) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
             Err(_) if before.has_last_failed => {}
             Err(error) => {
-                log!(error, problem = ProblemKind::SnapshotFailing.as_str(), ?path, %error, "cannot save a snapshot; keeping the last good file")
+                log!(
+                    error, problem = ProblemKind::SnapshotFailing.as_str(), ?path, %error,
+                    "cannot save a snapshot; keeping the last good file"
+                );
             }
         }
         result

@@ -93,7 +93,10 @@ impl OutageLog {
             }
             Err(error) => {
                 if self.failed(TimeoutClass::of(timeout), now) {
-                    tracing::warn!(problem = "store_failing", store, %error, "store request failed; logging no further failures until it recovers");
+                    tracing::warn!(
+                        problem = "store_failing", store, %error,
+                        "store request failed; logging no further failures until it recovers"
+                    );
                 }
             }
         }

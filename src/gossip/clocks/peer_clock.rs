@@ -116,7 +116,10 @@ impl PeerClock {
         let before = std::mem::replace(&mut self.skew, skew);
         match [before, skew].map(|skew| skew > Self::TOLERATED_SKEW) {
             [false, true] => {
-                tracing::warn!(problem = ProblemKind::ClockSkew.as_str(), %addr, ?skew, "peer's wall clock differs; synchronise the hosts")
+                tracing::warn!(
+                    problem = ProblemKind::ClockSkew.as_str(), %addr, ?skew,
+                    "peer's wall clock differs; synchronise the hosts"
+                );
             }
             [true, false] => tracing::info!(%addr, "peer's wall clock agrees again"),
             _ => {}

@@ -107,7 +107,10 @@ impl Peer {
         if are_equal {
             tracing::info!(addr = %self.addr, "peer hashes keys like this node again");
         } else {
-            tracing::warn!(problem = ProblemKind::MismatchedPeers.as_str(), addr = %self.addr, "peer hashes keys with another secret; limits are not shared with it");
+            tracing::warn!(
+                problem = ProblemKind::MismatchedPeers.as_str(), addr = %self.addr,
+                "peer hashes keys with another secret; limits are not shared with it"
+            );
         }
     }
 }

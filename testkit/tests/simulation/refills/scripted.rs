@@ -1,4 +1,4 @@
-//! One script for each way in which a copy becomes too full. No datagram is lost, unless a test says so.
+//! One script for each way in which a copy becomes too full. Only a cut loses datagrams.
 
 use std::time::Duration;
 

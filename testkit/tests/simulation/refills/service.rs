@@ -65,6 +65,7 @@ impl Node {
 
 impl Service {
     /// Starts a cluster whose keys all have their owners.
+    #[allow(clippy::disallowed_methods, reason = "the clock is virtual")]
     pub async fn start(seed: u64, setup: Setup) -> Self {
         let state = State { serving: Vec::new(), calls: BTreeMap::new(), rng: StdRng::seed_from_u64(seed) };
         let service =
