@@ -287,6 +287,7 @@ fn a_number_that_is_probably_meant_otherwise_causes_a_warning() {
         ("masked_remote_address:24", Some("only to IPv6")),
         ("masked_remote_address:32", Some("only to IPv6")),
         ("masked_remote_address:64:24", Some("number of proxies")),
+        ("masked_remote_address:24/masked_remote_address:24", Some("only to IPv6")),
         ("remote_address:48", Some("number of proxies")),
     ];
     for (entry, _) in entries {

@@ -94,7 +94,7 @@ fn a_reload_checks_each_file_of_the_next_start() {
     let second = yearly(2).replace("domain: d", "domain: accounts");
     folder.write("right.yaml", &second);
     folder.write("typo.yaml", second.replace("unit:", "unti:"));
-    for flags in ["FILE --stop-increment", "--stop-increment FILE", "FILE"] {
+    for flags in ["FILE --stop-increment", "--stop-increment FILE", "FILE", "--cluster status FILE"] {
         let (is_valid, text) = reload(&folder, &flags.replace("FILE", "typo.yaml"));
         assert!(!is_valid && text.contains("typo.yaml:"), "{flags}: {text}");
         let (is_valid, text) = reload(&folder, &flags.replace("FILE", "right.yaml"));
@@ -111,7 +111,8 @@ fn a_reload_rejects_the_flags_that_would_stop_the_next_start() {
         ("--admin-token-file token", "need --admin"),
         ("--http-tls-cert cert.pem", "needs both"),
         ("--exact-timeout 0s", "exact timeout"),
-        ("--max-memory much", "much"),
+        ("--max-memory 1KiB", "max_memory is 1024"),
+        ("--peers 127.0.0.1", "the port is missing"),
     ] {
         let (is_valid, text) = reload(&folder, flags);
         assert!(!is_valid && text.contains(cause), "{flags}: {text}");

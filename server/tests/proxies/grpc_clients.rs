@@ -111,10 +111,7 @@ fn nginx_refuses_a_large_call_that_its_location_allows_with_429() {
     let body = format!("@{}", folder.write("body", "a".repeat(2_000_000)).display());
     let kind = format!("Content-Type: {GRPC}");
     let options = ["--data", &body, "--header", "Expect:", "--header", "Cookie: ann", "--header", &kind];
-    let allow = |text: &str| {
-        let locations = ["location / {", "location = /session {"];
-        locations.iter().fold(text.to_owned(), |text, it| text.replace(it, &format!("{it} client_max_body_size 10m;")))
-    };
+    let allow = |text: &str| text.replace("location / {", "location / { client_max_body_size 10m;");
     let by_address = Site::start(Kind::Nginx, &daily("remote_address", 1), allow);
     let rules = daily("remote_address", 99) + &replaced(printed("user-rule.yaml"), "1000", "1");
     let by_user = Site::start(Kind::Nginx, &rules, |text| allow(&with_limit_by_user(Kind::Nginx, text)));
