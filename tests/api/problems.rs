@@ -17,10 +17,11 @@ fn guide_has_one_row_for_each_problem() {
     assert_eq!(rows, kinds);
 }
 
-/// The layers that do not use `gossip` cannot name a `ProblemKind`, so their warnings spell it.
+/// These modules lie below that of `ProblemKind`, so their warnings spell its name.
 #[test]
 fn warnings_name_only_problems_that_the_guide_has() {
     let sources = [
+        include_str!("../../src/gossip/clocks/peer_clock.rs"),
         include_str!("../../src/stores/outage.rs"),
         include_str!("../../src/table/bans/mod.rs"),
         include_str!("../../src/table/calendar/zone_check.rs"),

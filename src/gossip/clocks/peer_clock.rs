@@ -4,7 +4,6 @@ use std::{net::SocketAddr, time::Duration};
 
 use crate::{
     bucket::Timestamp,
-    gossip::ProblemKind,
     gossip::wire::{ClockReport, Summary},
     table::{Calendar, Offset},
 };
@@ -115,12 +114,10 @@ impl PeerClock {
     fn note_skew(&mut self, addr: SocketAddr, skew: Duration) {
         let before = std::mem::replace(&mut self.skew, skew);
         match [before, skew].map(|skew| skew > Self::TOLERATED_SKEW) {
-            [false, true] => {
-                tracing::warn!(
-                    problem = ProblemKind::ClockSkew.as_str(), %addr, ?skew,
-                    "peer's wall clock differs; synchronise the hosts"
-                );
-            }
+            [false, true] => tracing::warn!(
+                problem = "clock_skew", %addr, ?skew,
+                "peer's wall clock differs; synchronise the hosts"
+            ),
             [true, false] => tracing::info!(%addr, "peer's wall clock agrees again"),
             _ => {}
         }

@@ -2,7 +2,6 @@
 
 use crate::{
     bucket::Timestamp,
-    gossip::ProblemKind,
     table::{Calendar, Offset, Vote},
 };
 
@@ -67,7 +66,7 @@ impl Voting {
     fn log(&mut self, host: Offset, time: Offset) {
         match [std::mem::replace(&mut self.has_warned, time != host), time != host] {
             [false, true] => tracing::warn!(
-                problem = (host.distance(time) > PeerClock::TOLERATED_SKEW).then_some(ProblemKind::ClockSkew.as_str()),
+                problem = (host.distance(time) > PeerClock::TOLERATED_SKEW).then_some("clock_skew"),
                 skew = ?host.distance(time),
                 host_is = if host > time { "ahead" } else { "behind" },
                 "this host's wall clock differs from those of most members; choosing windows by their time"
