@@ -84,3 +84,26 @@ fn refund_of_missed_permits_cancels_no_later_admission() {
         assert_eq!(node.count(5_000), owner.count(5_000), "a delta came first: {has_next_delta_first}");
     }
 }
+
+/// The key has just moved, and the host of the join lacks the cell of its new owner.
+#[test]
+fn receipt_that_overtakes_a_join_hides_no_level() {
+    let [mut host, mut owner] = after_a_cut();
+    owner.sync_from(&mut host, 5_000);
+    let mut newcomer = Node::joining(2, MAX_CELLS.into());
+    newcomer.scope = newcomer.replica.table.scopes().get_or_add("fast", host.scope.quota());
+    let (mut theirs, batches, covered) = newcomer.begin_sync_from(&mut host, 5_000);
+
+    let broadcast = owner.change(KEY, 20, 5_000);
+    let (replica, stats) = (&mut newcomer.replica, &mut Stats::default());
+    let times = MergeTimes { as_of: at(5_000), now: at(5_000) };
+    replica.merge_receipt((broadcast.0, &broadcast.1.deltas[0]), None, times, stats);
+    replica.merge_batch(&batches[0], &theirs, times, stats, |_, _| {});
+    replica.finish_receiving(&mut theirs, &covered, |_| true, |_| true, at(5_000), stats);
+    replica.lineage.begin_history(None);
+    newcomer.receive(&broadcast);
+    assert_eq!(newcomer.count(5_000), 50);
+    assert_eq!(newcomer.replica.log.version_of(broadcast.0), Version::NONE, "the key's level is still missing");
+    newcomer.sync_from(&mut owner, 5_000);
+    assert_eq!(newcomer.count(5_000), 70);
+}
