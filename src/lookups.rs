@@ -57,9 +57,6 @@ impl UnwindSafe for Lookups {}
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup(watch::Receiver<Option<Answer>>);
 
-// tokio's feature `parking_lot` would take this trait from the channel, and so from `StaticDiscoverer`.
-impl UnwindSafe for Lookup {}
-
 /// Uses the system's resolver. An unknown name is an error.
 impl Default for Lookups {
     fn default() -> Self {
