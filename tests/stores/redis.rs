@@ -9,6 +9,7 @@ mod failures;
 mod formats;
 mod load;
 mod log;
+pub mod member;
 pub mod proxy;
 mod refunds;
 mod replicas;

@@ -15,7 +15,7 @@ use super::{
 
 use crate::conformance::Answers as _;
 
-const SLOTS: u32 = 16_384;
+pub const SLOTS: u32 = 16_384;
 
 /// Starts a server in cluster mode, without slots.
 pub fn start_one(more: &[&str]) -> Server {

@@ -79,6 +79,7 @@ pub async fn assert_fails(builder: Builder, expected: &str) {
 }
 
 /// A plain Redis client, for inspecting and changing the server's data directly.
+#[derive(Clone)]
 pub struct Raw(MultiplexedConnection);
 
 impl Raw {

@@ -12,6 +12,7 @@ mod late_answers;
 mod lifetimes;
 mod losses;
 mod masters;
+mod migrations;
 pub mod model;
 mod moves;
 mod neighbours;
