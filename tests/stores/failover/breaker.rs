@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::scripted::{FAILS, Mode, Scripted, StoreUnavailable, WORKS, clock, pair};
+use super::scripted::{COOL_OFF, FAILS, Mode, Scripted, StoreUnavailable, WORKS, clock, pair};
 
 const QUOTA: Quota = Quota::per_hour(100_000);
 const TIMEOUT: Duration = Duration::from_millis(50);
@@ -206,7 +206,7 @@ async fn hanging_probe_only_delays_its_own_caller() {
     let (store, failover) = failover();
     store.set(Mode::Hangs);
     open(&failover).await;
-    sleep(Duration::from_secs(5)).await;
+    sleep(COOL_OFF).await;
     let begin = Instant::now();
     let probe = tokio::spawn(failover.decide(b"user", 1));
     tokio::task::yield_now().await;
@@ -225,7 +225,7 @@ async fn dropped_probe_does_not_block_the_next_probe() {
     let (store, failover) = failover();
     store.set(Mode::Hangs);
     open(&failover).await;
-    sleep(Duration::from_secs(5)).await;
+    sleep(COOL_OFF).await;
     for _ in 0..10 {
         timeout(Duration::from_millis(5), failover.decide(b"user", 1)).await.unwrap_err();
         // Drop a call that was never polled.
@@ -269,7 +269,7 @@ async fn fallback_answers_immediately_while_the_breaker_is_open() {
     store.asked();
     assert!(decide_now(b"user").unwrap().unwrap().allowed);
     assert_eq!(failover.fallback().peek("user").remaining, 99_999);
-    sleep(Duration::from_secs(5)).await;
+    sleep(COOL_OFF).await;
     let by_fallback = failover.stats().by_fallback;
     assert!(decide_now(b"other").is_none(), "the next call has to probe");
     assert_eq!((store.asked().len(), failover.stats().by_fallback), (0, by_fallback));

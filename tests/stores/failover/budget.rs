@@ -9,7 +9,7 @@ use peerlimit::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::scripted::{FAILS, Mode, Scripted, WORKS, clock, pair};
+use super::scripted::{COOL_OFF, FAILS, Mode, Scripted, WORKS, clock, pair};
 
 /// A rate so low that nothing refills during a test.
 const SLOW: Quota = Quota::per_day(1_000);
@@ -32,10 +32,11 @@ async fn open(failover: &Failover<Scripted, Limiter>, store: &Scripted) {
 
 async fn close(failover: &Failover<Scripted, Limiter>, store: &Scripted) {
     store.set(WORKS);
-    sleep(Duration::from_secs(5)).await;
-    while failover.state() != State::Closed {
-        let _peeked = failover.peek(b"other").await.unwrap();
+    sleep(COOL_OFF).await;
+    for _ in 0..3 {
+        let _probed = failover.peek(b"other").await.unwrap();
     }
+    assert_eq!(failover.state(), State::Closed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,7 +146,7 @@ async fn quota_is_not_exceeded_while_the_primary_recovers() {
     store.set(FAILS);
     assert_eq!(take(&failover, 100).await, 100);
     store.set(WORKS);
-    sleep(Duration::from_secs(5)).await;
+    sleep(COOL_OFF).await;
     assert_eq!(take(&failover, 2_000).await, 900);
 }
 

@@ -1,9 +1,6 @@
 //! Tests that callbacks, metrics and decisions report the state of the failover.
 
-use std::{
-    sync::{Arc, Mutex, OnceLock},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use peerlimit::{
@@ -12,7 +9,7 @@ use peerlimit::{
 };
 use tokio::time::sleep;
 
-use super::scripted::{FAILS, Mode, Scripted, WORKS, clock, pair};
+use super::scripted::{COOL_OFF, FAILS, Mode, Scripted, WORKS, clock, pair};
 
 const QUOTA: Quota = Quota::per_hour(1_000);
 
@@ -23,7 +20,7 @@ async fn fail_and_recover(failover: &Failover<Scripted, Limiter>, store: &Script
         for _ in 0..calls {
             assert!(failover.decide(b"user", 1).await.unwrap().allowed);
         }
-        sleep(Duration::from_secs(5)).await;
+        sleep(COOL_OFF).await;
     }
     assert_eq!(failover.state(), State::Closed);
 }

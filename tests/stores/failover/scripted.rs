@@ -26,6 +26,9 @@ pub enum Mode {
     Mute,
 }
 
+/// Outlasts the default cool-off of up to five seconds, also on a [`clock`] that is a tick behind.
+pub const COOL_OFF: Duration = Duration::from_millis(5_002);
+
 pub const WORKS: Mode = Mode::After(Duration::from_millis(1));
 pub const FAILS: Mode = Mode::Fails(Duration::ZERO);
 
