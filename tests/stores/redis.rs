@@ -16,4 +16,4 @@ mod replicas;
 pub mod sentinel;
 mod settings;
 pub mod support;
-mod tls;
+pub mod tls;

@@ -16,10 +16,10 @@ use super::{
 use crate::conformance::Answers as _;
 
 /// A certificate authority, and a certificate that it has signed. Dropping it removes the files.
-struct Authority(PathBuf);
+pub struct Authority(PathBuf);
 
 impl Authority {
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self::for_names("IP:127.0.0.1")
     }
 
@@ -70,13 +70,13 @@ impl Authority {
     }
 
     /// Starts a server in cluster mode, without slots, which announces the address `ip`.
-    fn start_member(&self, ip: &str, more: &[&str]) -> (Server, u16) {
+    pub fn start_member(&self, ip: &str, more: &[&str]) -> (Server, u16) {
         let bus = free_port();
         let args = format!("--cluster-enabled yes --tls-cluster yes --cluster-port {bus} --cluster-announce-ip {ip}");
         self.start(&args.split(' ').chain(more.iter().copied()).collect::<Vec<_>>())
     }
 
-    fn mutual(&self, builder: Builder) -> Builder {
+    pub fn mutual(&self, builder: Builder) -> Builder {
         builder.ca_certificate(self.read("ca.pem")).client_certificate(self.read("leaf.pem"), self.read("leaf.key"))
     }
 }

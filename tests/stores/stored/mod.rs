@@ -1,5 +1,6 @@
 //! Tests of scopes that are stored in Redis.
 
+mod addresses;
 mod backlog;
 mod clocks;
 mod closing;
@@ -20,6 +21,7 @@ pub mod network;
 mod old_servers;
 mod outages;
 mod outvoted;
+mod resharding;
 mod several;
 mod sliding;
 mod stalls;

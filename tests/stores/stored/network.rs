@@ -29,6 +29,8 @@ pub struct Network {
 struct Faults {
     /// All connections so far.
     clients: Mutex<Vec<TcpStream>>,
+    /// The address to which new connections lead.
+    target: Mutex<String>,
     round_trip: Mutex<Duration>,
     /// This many of the first connections lose all data.
     silent: AtomicUsize,
@@ -50,13 +52,14 @@ impl Network {
         network.set_round_trip(round_trip);
         let listener = TcpListener::bind(("127.0.0.1", network.port)).unwrap();
         let faults = Arc::clone(&network.faults);
-        let addr = server.addr();
+        network.lead_to(server.addr());
         thread::spawn(move || {
             for (number, client) in listener.incoming().flatten().enumerate() {
                 if faults.has_ended.load(SeqCst) {
                     return;
                 }
-                let Ok(server) = TcpStream::connect(&addr) else { return };
+                let addr = faults.target.lock().unwrap().clone();
+                let Ok(server) = TcpStream::connect(addr) else { continue };
                 faults.clients.lock().unwrap().push(client.try_clone().unwrap());
                 Arc::clone(&faults).forward(number, &client, &server, Direction::ToServer);
                 Arc::clone(&faults).forward(number, &server, &client, Direction::ToClient);
@@ -67,6 +70,11 @@ impl Network {
 
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
+    }
+
+    /// Leads new connections to another address, as a change in DNS does. The open connections stay.
+    pub fn lead_to(&self, addr: String) {
+        *self.faults.target.lock().unwrap() = addr;
     }
 
     pub fn set_round_trip(&self, round_trip: Duration) {

@@ -1,161 +1,169 @@
-//! Connects to a Redis cluster, through any of its servers that answers.
+//! The slots of a Redis cluster, and a [`Link`] to each of its masters.
+//!
+//! A request waits only for the link of its own master, and never for a *refresh*, which fetches the slots in the
+//! background. The cluster client of the crate `redis` does not fit: it sends no request during a refresh, and each of
+//! its refreshes waits for all servers.
 
-use std::{sync::Arc, time::Duration};
+mod refresh;
+mod schedule;
+mod slots;
 
-use ::redis::{
-    Client, ErrorKind, RedisResult, Value,
-    cluster::{ClusterClient, ClusterClientBuilder},
-    from_redis_value_ref,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
 };
-use parking_lot::Mutex;
 
-use crate::{node::Clock, stores::outage::connect_timeout};
+use ::redis::{Client, RedisResult, cluster::ClusterClient};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::{bucket::Timestamp, node::spawn_detached};
 
 use super::{
-    cluster_server::{ClusterConnection, register},
-    credentials::Credentials,
-    dialer::Dialer,
-    servers::{at_address, first_success, open},
-    unreachable::Unreachable,
+    error::Cause,
+    link::{Link, LinkSettings, MAX_CONNECT_TIME, PASSING_FAILURES},
+    servers::{Master, Servers, at_address},
+    stored::Circuit,
 };
 
-/// Maximum number of servers that the client remembers, besides those of its URLs.
-const MAX_KNOWN: usize = 16;
-/// The other servers get this many times as long to connect as the first server took.
-const SLOWER_BY: u32 = 4;
+pub(super) use schedule::REFRESH_GAP;
+pub(super) use slots::slot_of;
+
+use refresh::Refresh;
+use schedule::Schedule;
+use slots::{Address, SlotList};
 
 pub(super) struct Cluster {
     /// The servers of the URLs. Never empty.
     seeds: Vec<Client>,
-    /// The servers that the cluster had when the client last connected. They replace seeds that have failed since.
-    known: Mutex<Vec<Member>>,
-    unreachable: Arc<Unreachable>,
-    /// See [`Builder::timeout`](super::Builder::timeout).
-    timeout: Duration,
-    #[cfg(feature = "redis-tls-no-provider")]
-    certificates: Option<::redis::TlsCertificates>,
+    settings: LinkSettings,
+    map: RwLock<SlotMap>,
+    schedule: Mutex<Schedule>,
+    /// Wakes the requests that have no connection, when a refresh ends.
+    pub(super) refreshed: Notify,
+    /// The breakers for the slots without a known master.
+    pub(super) circuit: Circuit,
 }
 
-/// A server in the answer to `CLUSTER SLOTS`.
-#[derive(Clone, PartialEq)]
-struct Member {
-    host: String,
-    port: u16,
-    id: String,
+#[derive(Default)]
+struct SlotMap {
+    /// The result of the last refresh. It is empty only before the first one.
+    list: SlotList,
+    /// The first slot and the master of each range in `list`, by its last slot.
+    masters: BTreeMap<u16, (u16, Arc<Link>)>,
+    /// The links to the masters in `list`, and to the targets of recent redirects.
+    links: BTreeMap<Address, LinkEntry>,
+}
+
+struct LinkEntry {
+    link: Arc<Link>,
+    /// Until then, refreshes keep the link even if its server has no slot, as a new master before its first move ends.
+    kept_until: Timestamp,
+}
+
+/// Why a slot has no link.
+#[derive(Clone, Copy)]
+pub(super) enum NoMaster {
+    /// No refresh has succeeded yet.
+    NoList,
+    Unlisted,
 }
 
 impl Cluster {
-    /// Returns an error if there are no seeds, or if their settings differ.
-    pub(super) fn new(seeds: Vec<Client>, timeout: Duration) -> RedisResult<Self> {
+    /// Fails if the settings of `seeds` differ, or if a cluster does not support them.
+    pub(super) fn new(seeds: Vec<Client>, settings: LinkSettings) -> RedisResult<Self> {
         ClusterClient::new(seeds.iter().map(|seed| seed.get_connection_info().clone()))?;
-        Ok(Self {
-            seeds,
-            known: Mutex::default(),
-            unreachable: Arc::default(),
-            timeout,
-            #[cfg(feature = "redis-tls-no-provider")]
-            certificates: None,
-        })
+        let (map, schedule, refreshed, circuit) = Default::default();
+        Ok(Self { seeds, settings, map, schedule, refreshed, circuit })
     }
 
-    #[cfg(feature = "redis-tls-no-provider")]
-    pub(super) fn with_certificates(self, certificates: Option<::redis::TlsCertificates>) -> Self {
-        Self { certificates, ..self }
-    }
-
-    pub(super) fn dialer(&self) -> Dialer {
-        Dialer::for_cluster(&self.seeds)
-    }
-
-    /// Finds one server that answers, and connects to all servers that it lists.
-    ///
-    /// The cluster client waits for every server, even a silent one, so it needs a short timeout. A fixed one would be
-    /// too short where name lookups or TLS handshakes are slow. It is therefore derived from the first connection.
-    pub(super) async fn connect(
-        &self,
-        turn: usize,
-        credentials: &Arc<Credentials>,
-        clock: &Clock,
-    ) -> RedisResult<ClusterConnection> {
-        let mut entries: Vec<_> = self.seeds.iter().map(|seed| (seed.clone(), None)).collect();
-        for Member { host, port, id } in self.known.lock().clone() {
-            entries.push((at_address(&self.seeds[0], host, port)?, Some(id)));
+    /// Returns the master of a slot. Without a slot, returns any master.
+    pub(super) fn master_of(&self, slot: Option<u16>) -> Result<Arc<Link>, NoMaster> {
+        let map = self.map.read();
+        match map.masters.range(slot.unwrap_or(0)..).next() {
+            Some((_, (first, master))) if slot.is_none_or(|slot| *first <= slot) => Ok(Arc::clone(master)),
+            _ if map.masters.is_empty() => Err(NoMaster::NoList),
+            _ => Err(NoMaster::Unlisted),
         }
-        // A server that is cut off from the others may answer with an outdated list, so do not always prefer the same.
-        let first = turn % entries.len();
-        entries.rotate_left(first);
-        let asking = entries.into_iter().map(|(client, id)| {
-            let clock = clock.clone();
-            let credentials = Arc::clone(credentials);
-            async move {
-                let begin = clock.now();
-                let members = members(&client, &credentials, id).await?;
-                Ok((client, members, clock.now().saturating_since(begin)))
+    }
+
+    /// Returns one slot of each master.
+    pub(super) fn sample_slots(&self) -> Vec<u16> {
+        let map = self.map.read();
+        let mut masters = BTreeSet::new();
+        map.list.ranges.iter().filter(|(_, master)| masters.insert(master)).map(|(slots, _)| *slots.start()).collect()
+    }
+
+    /// Returns the link to the server that a `MOVED` or an `ASK` names.
+    pub(super) fn target_of(&self, redirect: &::redis::RedisError) -> Option<Arc<Link>> {
+        let mut map = self.map.write();
+        let address = map.list.target_of(redirect)?;
+        let entry = self.link_at(&mut map.links, &address)?;
+        entry.kept_until = self.settings.clock.now().saturating_add(MAX_CONNECT_TIME);
+        Some(Arc::clone(&entry.link))
+    }
+
+    /// Starts a refresh, unless one is running or has just ended. Returns the time until the next one may begin.
+    pub(super) fn refresh(self: &Arc<Self>) -> Duration {
+        let now = self.settings.clock.now();
+        let mut schedule = self.schedule.lock();
+        let (turn, next) = (schedule.begin(now), schedule.next);
+        drop(schedule);
+        if let Some(turn) = turn {
+            spawn_detached(Refresh::new(Arc::clone(self), turn).run());
+        }
+        next.saturating_since(now)
+    }
+
+    /// Returns why a slot has no master, unless the first refresh is still in time.
+    pub(super) fn cause(&self, reason: NoMaster) -> Option<Cause> {
+        match reason {
+            NoMaster::NoList => self.schedule.lock().cause.clone(),
+            NoMaster::Unlisted => {
+                Some(Arc::new(io::Error::other("the cluster lists no master with an address for the slot of the key")))
             }
-        });
-        let (entry, members, took) = first_success(asking).await?;
-        *self.known.lock() = members;
-        let within = connect_timeout(self.timeout).max(took * SLOWER_BY);
-        // The timeout of the Redis client's own requests, such as `CLUSTER SLOTS`; not of scripts or probes. It must
-        // cover a round trip, because a scope may wait longer than the builder's timeout.
-        let response_timeout = self.timeout.max(took) * 2;
-        let builder = self.builder(&entry, credentials).connection_timeout(within).response_timeout(response_timeout);
-        let connection = builder.build()?.get_async_generic_connection().await?;
-        // The cluster client reports a success even if it has reached none of the listed servers.
-        match self.cause_if_all_fail() {
-            Some(cause) => Err((ErrorKind::Io, "could not connect to any server that the cluster lists", cause).into()),
-            None => Ok(connection),
         }
     }
 
-    fn cause_if_all_fail(&self) -> Option<String> {
-        let known = self.known.lock();
-        // A large cluster has further servers, which may work.
-        if known.len() == MAX_KNOWN {
-            return None;
-        }
-        let causes = known.iter().map(|member| self.unreachable.cause(&member.host, member.port));
-        causes.collect::<Option<Vec<_>>>()?.pop()
+    /// Like [`cause`](Self::cause), but ignores the few failures that a healthy cluster can cause.
+    pub(super) fn lasting_cause(&self, reason: NoMaster) -> Option<Cause> {
+        let may_pass = matches!(reason, NoMaster::NoList) && self.schedule.lock().failures <= PASSING_FAILURES;
+        if may_pass { None } else { self.cause(reason) }
     }
 
-    fn builder(&self, entry: &Client, credentials: &Arc<Credentials>) -> ClusterClientBuilder {
-        let info = entry.get_connection_info();
-        let builder = ClusterClient::builder([info.clone()])
-            .username(register(credentials, &self.unreachable, info))
-            .overall_response_timeout(None)
-            .tcp_settings(info.tcp_settings().clone());
-        #[cfg(feature = "redis-tls-no-provider")]
-        if let Some(certificates) = self.certificates.clone() {
-            return builder.certs(certificates);
-        }
-        builder
+    /// Returns the error of the last refresh, if no other one can end before the deadline.
+    pub(super) fn cause_until(&self, deadline: Timestamp) -> Option<Cause> {
+        self.schedule.lock().cause_until(deadline)
     }
-}
 
-/// Asks a server for the members of its cluster. Returns at most [`MAX_KNOWN`] of them.
-///
-/// A remembered server must list its `id`, because its address may belong to another cluster by now.
-async fn members(client: &Client, credentials: &Credentials, id: Option<String>) -> RedisResult<Vec<Member>> {
-    let mut connection = open(client, credentials).await?;
-    let ranges: Vec<Vec<Value>> = ::redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection.inner).await?;
-    // A range consists of its first and last slot, its master, and its replicas.
-    let listed = || ranges.iter().flat_map(|range| range.iter().skip(2)).filter_map(member);
-    if ranges.is_empty() || id.is_some_and(|id| listed().all(|member| member.id != id)) {
-        let server = client.get_connection_info().addr().to_string();
-        return Err((ErrorKind::Client, "the server is not a member of the cluster", server).into());
-    }
-    let mut members = Vec::new();
-    for member in listed() {
-        if members.len() < MAX_KNOWN && !members.contains(&member) {
-            members.push(member);
+    /// Replaces the slots, connects to the new masters, and drops the links to the former ones.
+    fn install(&self, list: SlotList) {
+        let now = self.settings.clock.now();
+        let map = &mut *self.map.write();
+        let listed: BTreeSet<_> = list.ranges.iter().map(|(_, master)| master).collect();
+        map.links.retain(|address, entry| listed.contains(address) || now < entry.kept_until);
+        map.masters.clear();
+        for (slots, master) in &list.ranges {
+            if let Some(entry) = self.link_at(&mut map.links, master) {
+                map.masters.insert(*slots.end(), (*slots.start(), Arc::clone(&entry.link)));
+            }
         }
+        map.list = list;
     }
-    Ok(members)
-}
 
-/// Returns `None` if the cluster does not publish the server's address.
-fn member(listed: &Value) -> Option<Member> {
-    let [host, port, id, ..] = listed.as_sequence()? else { return None };
-    let host = from_redis_value_ref(host).ok().filter(|host: &String| !matches!(host.as_str(), "" | "?"))?;
-    Some(Member { host, port: from_redis_value_ref(port).ok()?, id: from_redis_value_ref(id).ok()? })
+    fn link_at<'a>(&self, links: &'a mut BTreeMap<Address, LinkEntry>, address: &Address) -> Option<&'a mut LinkEntry> {
+        if !links.contains_key(address) {
+            let master = Servers::Master(Box::new(Master::new(self.client_at(address)?)));
+            let link = Arc::new(Link::new(master, self.settings.clone()));
+            link.connect_in_background();
+            links.insert(address.clone(), LinkEntry { link, kept_until: Timestamp::ZERO });
+        }
+        links.get_mut(address)
+    }
+
+    fn client_at(&self, Address { host, port }: &Address) -> Option<Client> {
+        at_address(&self.seeds[0], host.clone(), *port).ok()
+    }
 }
