@@ -14,7 +14,7 @@ use crate::{
 pub(in crate::stores::redis) const REFRESH_GAP: Duration = Duration::from_millis(200);
 /// After this time and a pause, a further refresh may run beside an unfinished one, whose runtime may have stalled.
 /// It is long, because each refresh can open a socket to many servers.
-const PATIENCE: Duration = Duration::from_millis(800);
+const PATIENCE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Schedule {
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn refreshes_keep_a_gap() {
         let mut schedule = Schedule::default();
-        assert_eq!([0, 0, 799].map(|millis| schedule.begin(at(millis))), [Some(0), None, None]);
+        assert_eq!([0, 0, 999].map(|millis| schedule.begin(at(millis))), [Some(0), None, None]);
         schedule.end(0, Ok(()), at(1_000));
         assert!(schedule.cause_until(at(1_001)).is_none());
         assert_eq!([1_199, 1_200].map(|millis| schedule.begin(at(millis))), [None, Some(1)]);
@@ -103,8 +103,8 @@ mod tests {
     #[test]
     fn overdue_refresh_gives_its_error_until_another_one_succeeds() {
         let mut schedule = Schedule::default();
-        assert_eq!([0, 1_000, 2_000].map(|millis| schedule.begin(at(millis))), [Some(0), Some(1), Some(2)]);
-        schedule.end(0, refused(), at(2_001));
+        assert_eq!([0, 1_100, 2_200].map(|millis| schedule.begin(at(millis))), [Some(0), Some(1), Some(2)]);
+        schedule.end(0, refused(), at(2_201));
         assert_eq!((schedule.failures, schedule.cause.as_ref().unwrap().to_string()), (2, "refused".to_owned()));
         assert_eq!(schedule.begin(at(2_500)), None);
         schedule.end(1, Ok(()), at(2_600));
