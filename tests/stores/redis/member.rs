@@ -28,6 +28,8 @@ pub struct Member {
     /// The port for clients and for `MIGRATE`. With TLS, it differs from the port of `server`.
     pub port: u16,
     pub id: String,
+    /// Whether the server pings the others ten times a second. Redis 7.0 lacks that setting.
+    has_quick_gossip: bool,
     raw: Raw,
 }
 
@@ -48,16 +50,28 @@ pub async fn masters(count: u32, more: &[&str]) -> Vec<Member> {
 /// Waits until the members know each other, list the same slots, and accept calls.
 pub async fn agree<'a>(members: impl IntoIterator<Item = &'a Member>) {
     let members: Vec<_> = members.into_iter().collect();
-    for member in &members {
-        member.meet(&members).await;
+    let (first, others) = (members[0], &members[1..]);
+    if first.has_quick_gossip {
+        // If two servers of Valkey meet that know each other, their link can break for a tenth of the node timeout.
+        for other in others {
+            if !other.has("CLUSTER NODES", &first.id).await {
+                other.meet(&[first]).await;
+            }
+        }
+        await_handshakes(&members).await;
+    } else {
+        // A server takes the role and the slots only from a member that it knows, so they meet twice.
+        for _ in 0..2 {
+            for member in &members {
+                member.meet(&members).await;
+            }
+            await_handshakes(&members).await;
+        }
     }
     eventually("the same view of the cluster", async || {
         let mut views = Vec::new();
         for member in &members {
-            let nodes: String = member.ask("CLUSTER NODES").await;
-            if !members.iter().all(|other| nodes.contains(&other.id))
-                || !member.has("CLUSTER INFO", "cluster_state:ok").await
-            {
+            if !member.has("CLUSTER INFO", "cluster_state:ok").await {
                 return false;
             }
             views.push(member.slots().await);
@@ -65,6 +79,16 @@ pub async fn agree<'a>(members: impl IntoIterator<Item = &'a Member>) {
         views.iter().all(|view| *view == views[0])
     })
     .await;
+}
+
+async fn await_handshakes(members: &[&Member]) {
+    for member in members {
+        let knows_all = async || {
+            let nodes: String = member.ask("CLUSTER NODES").await;
+            members.iter().all(|other| nodes.contains(&other.id)) && !nodes.contains("handshake")
+        };
+        eventually("the handshakes", knows_all).await;
+    }
 }
 
 impl Member {
@@ -77,7 +101,11 @@ impl Member {
 
     pub async fn of(server: Server, port: u16) -> Self {
         let mut raw = Raw::connect(&server).await;
-        Self { server, port, id: raw.ask("CLUSTER MYID").await, raw }
+        let has_quick_gossip = !raw.ask::<Vec<String>>("CONFIG GET cluster-ping-interval").await.is_empty();
+        if has_quick_gossip {
+            raw.ask::<()>("CONFIG SET cluster-ping-interval 100").await;
+        }
+        Self { server, port, id: raw.ask("CLUSTER MYID").await, has_quick_gossip, raw }
     }
 
     pub fn url(&self) -> String {
@@ -112,7 +140,7 @@ impl Member {
         ranges
     }
 
-    /// Sends this member's role and slots to the others at once. Their gossip would take seconds.
+    /// Sends this member's role and slots to the others at once. Their usual gossip would take seconds.
     async fn meet(&self, members: &[&Self]) {
         for other in members.iter().filter(|other| other.id != self.id) {
             let [_, bus]: [String; 2] = other.ask("CONFIG GET cluster-port").await;
@@ -129,7 +157,9 @@ impl Member {
                 && !self.has("INFO replication", "slave_repl_offset:0\r").await
         };
         eventually("replication", has_data).await;
-        self.meet(&Vec::from_iter(members)).await;
+        if !self.has_quick_gossip {
+            self.meet(&Vec::from_iter(members)).await;
+        }
         for member in members {
             let is_listed = async || format!("{:?}", member.ask::<Value>("CLUSTER SLOTS").await).contains(&self.id);
             eventually("the replica in the list of slots", is_listed).await;

@@ -14,7 +14,7 @@ use tokio::{
     time::{interval, sleep},
 };
 
-use crate::redis::{cluster, support};
+use crate::redis::{cluster, member::ON_LAST, support};
 
 use super::{impatient, monthly, stored, tasks, used};
 
@@ -55,7 +55,8 @@ async fn calls_are_given_up_after_two_minutes() {
 }
 
 /// Sends 2,000 calls a second through a minute in which `server` is suspended. Every fifth call is a refund.
-async fn minute_without(server: &Server, redis: &Redis, allowed_mib: u64) {
+/// In a cluster, all calls are for the last master.
+async fn minute_without(server: &Server, redis: &Redis) {
     let handle = stored(redis, monthly(1_000_000)).on_timeout(OnTimeout::Refuse);
     let all_keys_pass = async || {
         let callers: JoinSet<_> = (0..20).map(|key| handle.decide(&[key], 1)).collect();
@@ -67,11 +68,12 @@ async fn minute_without(server: &Server, redis: &Redis, allowed_mib: u64) {
     let mut most_tasks = 0;
     let mut callers = JoinSet::new();
     let mut ticks = interval(Duration::from_millis(10));
+    let key = ON_LAST.as_bytes();
     server.stop();
     for _ in 0..6_000 {
         ticks.tick().await;
-        for key in 0..20 {
-            callers.spawn(if key % 5 == 0 { handle.refund(&[key], 1) } else { handle.decide(&[key], 1) });
+        for call in 0..20 {
+            callers.spawn(if call % 5 == 0 { handle.refund(key, 1) } else { handle.decide(key, 1) });
         }
         while callers.try_join_next().is_some() {}
         most_tasks = most_tasks.max(tasks().saturating_sub(callers.len()));
@@ -82,7 +84,7 @@ async fn minute_without(server: &Server, redis: &Redis, allowed_mib: u64) {
     support::eventually("admissions", all_keys_pass).await;
     println!("{most_tasks} tasks, {} MiB, requests pass after {:?}", most_bytes >> 20, returned.elapsed());
     // Attempts to connect are tasks too.
-    assert!(most_tasks < 10_200 && most_bytes < allowed_mib << 20);
+    assert!(most_tasks < 10_200 && most_bytes < 64 << 20);
 }
 
 #[test]
@@ -90,7 +92,7 @@ async fn minute_without(server: &Server, redis: &Redis, allowed_mib: u64) {
 fn minute_without_redis_stays_within_the_sizing_rule() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let server = support::start();
-        minute_without(&server, &support::builder(&server).build().unwrap(), 64).await;
+        minute_without(&server, &support::builder(&server).build().unwrap()).await;
     });
 }
 
@@ -99,6 +101,6 @@ fn minute_without_redis_stays_within_the_sizing_rule() {
 fn minute_without_one_master_stays_within_the_sizing_rule() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let servers = cluster::start_with(&["--cluster-require-full-coverage", "no"]).await;
-        minute_without(&servers[2], &Redis::cluster([support::url(&servers[0])]).build().unwrap(), 128).await;
+        minute_without(&servers[2], &Redis::cluster([support::url(&servers[0])]).build().unwrap()).await;
     });
 }

@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeMap,
     env,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -43,13 +44,16 @@ struct Operator {
     owners: BTreeMap<u16, String>,
     /// The servers that have left the cluster. They run on, so that no connection is lost.
     retired: Vec<Member>,
+    /// Slots that no key has.
+    spare_slots: Range<u16>,
     rng: StdRng,
 }
 
 impl Operator {
     async fn start(seed: u64, authority: Option<Authority>) -> Self {
         let rng = StdRng::seed_from_u64(seed);
-        let mut operator = Self { authority, masters: Vec::new(), owners: BTreeMap::new(), retired: Vec::new(), rng };
+        let (masters, owners, retired) = Default::default();
+        let mut operator = Self { authority, masters, owners, retired, spare_slots: 0..100, rng };
         for epoch in 1..=2 {
             let master = operator.start_server().await;
             master.run(&format!("CLUSTER SET-CONFIG-EPOCH {epoch}")).await;
@@ -131,6 +135,11 @@ impl Operator {
 
     async fn move_slot(&mut self, slot: u16, to: usize) {
         let (from, to) = (&self.masters[self.owner_of(slot)], &self.masters[to]);
+        // Redis takes it for a failover if a master gets all slots of another one, and has none besides.
+        let slots_of = |master: &Member| self.owners.values().filter(|id| **id == master.id).count();
+        if (slots_of(from), slots_of(to)) == (1, 0) {
+            to.run(&format!("CLUSTER ADDSLOTS {}", self.spare_slots.next().unwrap())).await;
+        }
         let pause = Duration::from_millis(self.rng.random_range(0..60));
         from.begin_move(slot, to).await;
         while from.move_key(slot, to).await {
