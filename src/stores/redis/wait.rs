@@ -1,6 +1,10 @@
 //! A caller's wait for an answer: it gets a connection, sends the request, and follows the redirects of a cluster.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use ::redis::{ErrorKind, ServerErrorKind, Value};
 use tokio::time::{sleep, timeout};
@@ -54,7 +58,10 @@ impl<'a> Wait<'a> {
         answer.unwrap_or_else(|_elapsed| {
             let mut cause = self.router.destination(self.request).cause();
             match &self.last_use {
-                Some((link, used)) => link.unanswered(*used, self.request.key.as_deref()),
+                Some((link, used)) => {
+                    link.unanswered(*used);
+                    self.probe(link, *used);
+                }
                 None => cause = cause.or(self.detours.take().map(|(detour, _)| detour)),
             }
             Err(cause.map_or(RedisError::Timeout { after }, |cause| RedisError::Unavailable { cause }))
@@ -105,8 +112,9 @@ impl<'a> Wait<'a> {
                 }
             } else {
                 link.answered(number);
+                let from = Arc::clone(link);
                 match &router.routes {
-                    Routes::Cluster(cluster) if is_detour(&error) => self.take_detour(cluster, error).await,
+                    Routes::Cluster(cluster) if is_detour(&error) => self.take_detour(cluster, &from, error).await,
                     _ => return Err(server_error(error)),
                 }
             }
@@ -147,29 +155,32 @@ impl<'a> Wait<'a> {
     }
 
     /// Prepares the next attempt of a request that a server of the cluster has not executed.
-    async fn take_detour(&mut self, cluster: &Arc<Cluster>, error: ::redis::RedisError) {
+    async fn take_detour(&mut self, cluster: &Arc<Cluster>, from: &Arc<Link>, error: ::redis::RedisError) {
         let is_ask = error.kind() == ErrorKind::Server(ServerErrorKind::Ask);
-        self.redirect = cluster.target_of(&error).map(|link| Redirect { link, is_ask });
-        if !is_ask {
-            cluster.refresh();
-        }
-        let next = match &self.redirect {
-            Some(redirect) => Destination::Link(Arc::clone(&redirect.link)),
-            None => self.router.destination(self.request),
-        };
-        // A successor can inherit the host name of a server that still runs, as in ElastiCache. That server then names
-        // its own address in a `MOVED`, or has left the cluster.
-        if let (Some((last, _)), Destination::Link(next)) = (self.last_use.take(), next)
-            && Arc::ptr_eq(&last, &next)
-            && error.code() != Some("TRYAGAIN")
-        {
-            last.redial();
-        }
+        let target = cluster.follow(from, self.request.routing_slot(), &error);
+        self.request.is_redirected = target.as_ref().is_some_and(|target| !Arc::ptr_eq(target, from));
+        self.redirect = target.map(|link| Redirect { link, is_ask });
+        self.last_use = None;
         let count = self.detours.as_ref().map_or(1, |(_, count)| count + 1);
         self.detours = Some((Arc::new(error), count));
         if self.redirect.is_none() || count > QUICK_REDIRECTS {
             sleep(reconnect_pause(count)).await;
         }
+    }
+
+    /// Probes a server whose answer the caller has missed. If the server is too slow for all callers, only a probe learns
+    /// that its slots have moved.
+    fn probe(&self, link: &Arc<Link>, used: Use) {
+        let cluster = match &self.router.routes {
+            Routes::One(_) => Weak::new(),
+            Routes::Cluster(cluster) => Arc::downgrade(cluster),
+        };
+        let (from, slot) = (Arc::clone(link), self.request.routing_slot());
+        link.start_check(used.number, self.request.key.as_deref(), move |detour| {
+            if let Some(cluster) = cluster.upgrade() {
+                cluster.follow(&from, slot, detour);
+            }
+        });
     }
 }
 
@@ -180,7 +191,7 @@ impl Drop for Wait<'_> {
         }
         // The missing answer proves nothing, because callers may always leave before a healthy server answers.
         if let Some((link, used)) = &self.last_use {
-            link.start_check(used.number, self.request.key.as_deref());
+            self.probe(link, *used);
         }
         if let Some(error) = self.router.destination(self.request).failure() {
             self.router.outages.note::<()>(&Err(error), self.timeout);

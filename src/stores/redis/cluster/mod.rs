@@ -96,8 +96,28 @@ impl Cluster {
         map.list.ranges.iter().filter(|(_, master)| masters.insert(master)).map(|(slots, _)| *slots.start()).collect()
     }
 
-    /// Returns the link to the server that a `MOVED` or an `ASK` names.
-    pub(super) fn target_of(&self, redirect: &::redis::RedisError) -> Option<Arc<Link>> {
+    /// Learns from the detour with which the server of `from` has answered for `slot`. Returns the link to the server that
+    /// a `MOVED` or an `ASK` names.
+    pub(super) fn follow(
+        self: &Arc<Self>,
+        from: &Arc<Link>,
+        slot: Option<u16>,
+        detour: &::redis::RedisError,
+    ) -> Option<Arc<Link>> {
+        let target = self.target_of(detour);
+        if detour.code() != Some("ASK") {
+            self.refresh();
+        }
+        // A successor can inherit the host name of a server that still runs, as in ElastiCache. That server then names
+        // its own address in a `MOVED`, or has left the cluster.
+        let next = target.clone().or_else(|| self.master_of(slot).ok());
+        if next.is_some_and(|next| Arc::ptr_eq(&next, from)) && detour.code() != Some("TRYAGAIN") {
+            from.redial();
+        }
+        target
+    }
+
+    fn target_of(&self, redirect: &::redis::RedisError) -> Option<Arc<Link>> {
         let mut map = self.map.write();
         let address = map.list.target_of(redirect)?;
         let entry = self.link_at(&mut map.links, &address)?;
