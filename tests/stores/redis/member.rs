@@ -117,7 +117,7 @@ impl Member {
     }
 
     pub async fn run(&self, words: &str) {
-        self.ask(words).await
+        self.ask::<()>(words).await;
     }
 
     pub async fn has(&self, words: &str, text: &str) -> bool {

@@ -50,7 +50,10 @@ impl Refresh {
         let (cluster, turn) = (Arc::clone(&self.cluster), self.turn);
         let ask = |source: Source| source.ask(Arc::clone(&cluster.settings.credentials));
         match timeout(MAX_CONNECT_TIME, first_success(self.sources().into_iter().map(ask))).await {
-            Ok(Ok(list)) => self.outcome = Ok(cluster.install(list)),
+            Ok(Ok(list)) => {
+                cluster.install(list);
+                self.outcome = Ok(());
+            }
             Ok(Err(error)) => return self.outcome = Err(Arc::new(error)),
             Err(_elapsed) => return,
         }
