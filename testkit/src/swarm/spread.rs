@@ -120,8 +120,7 @@ impl World<'_> {
             return;
         };
         // Behind a lost datagram, a process has updates that its versions do not show.
-        // And the socket of a paused process may have had room for the admission, but none for the refund.
-        let is_link_good = self.last_bad_link.max(self.cluster.last_full_socket) < at;
+        let is_link_good = self.last_bad_link < at;
         // When the outage ends, a process may get the admission in a level, and miss the refund that is on its way.
         let is_amid_outage = self.cluster.now + secs(3) < self.last_disorder;
         for refund in self.updates.iter_mut().filter(|update| update.id == id && update.origin == origin) {

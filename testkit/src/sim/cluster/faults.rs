@@ -43,14 +43,9 @@ impl Cluster {
         };
         let Some(held) = &mut self.nodes[node].held else { return Some(event) };
         let is_datagram = |event: &SimEvent| matches!(event, SimEvent::Datagram { .. });
-        if is_datagram(&event) {
-            match SOCKET_BUFFER - held.iter().filter(|held| is_datagram(held)).count() {
-                0 => return None,
-                1 => self.last_full_socket = self.now,
-                _ => {}
-            }
+        if !is_datagram(&event) || held.iter().filter(|held| is_datagram(held)).count() < SOCKET_BUFFER {
+            held.push(event);
         }
-        held.push(event);
         None
     }
 
