@@ -80,6 +80,15 @@ impl Rig {
     }
 }
 
+/// Keeps a paused clock from skipping the time in which bytes are on their way, until the result is dropped. If a test
+/// hangs, the clock resumes after [`PATIENCE`].
+fn stop_the_clock() -> std::sync::mpsc::Sender<()> {
+    let (brake, released) = std::sync::mpsc::channel();
+    // The clock stands still while a blocking task runs.
+    tokio::task::spawn_blocking(move || released.recv_timeout(PATIENCE));
+    brake
+}
+
 /// One connection, which is never replaced.
 pub(crate) struct Client {
     calls: SendRequest<Bytes>,
@@ -293,13 +302,14 @@ async fn a_silent_connection_is_closed() {
     panic!("the connection is still open");
 }
 
-#[tokio::test]
+/// In real time, a busy machine can need more than the ten seconds that these 32 MiB have.
+#[tokio::test(start_paused = true)]
 async fn large_messages_on_one_connection_all_get_their_turn() {
-    let folder = Folder::new();
-    let server = support::Server::start(&folder.write("a.yaml", yearly(100)), &[]);
+    let rig = Rig::start().await;
+    let _brake = stop_the_clock();
     let large = Descriptor::new(vec![Entry::new("other", vec![b'x'; proto::MAX_MESSAGE - 100])]);
     let message = framed(&request(vec![descriptor("user=ann"), large], 1).encode_to_vec());
-    let (mut client, mut responses) = (Client::connect(server.address("grpc")).await, Vec::new());
+    let (mut client, mut responses) = (Client::connect(rig.address).await, Vec::new());
     // Only four of them have room at a time.
     for _ in 0..8 {
         responses.push(client.send(&[], message.clone(), true).await.0);
@@ -307,7 +317,7 @@ async fn large_messages_on_one_connection_all_get_their_turn() {
     for response in responses {
         assert_eq!(code(response).await, Code::Ok);
     }
-    assert_eq!(server.ask("user", "ann", 0), (200, 92));
+    assert_eq!(*rig.limits.0.borrow(), (8, vec![1, 1]));
 }
 
 #[tokio::test]
@@ -329,15 +339,12 @@ async fn stalled_uploads_are_bounded_and_delay_no_small_call() {
 #[tokio::test(start_paused = true)]
 async fn a_stalled_upload_is_rejected() {
     let rig = Rig::start().await;
-    // While a blocking task runs, the paused clock stands still. Otherwise it could skip the time for the handshake.
-    let (resume, paused) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || paused.recv());
+    let _brake = stop_the_clock();
     let mut client = Client::connect(rig.address).await;
     let (response, _stream) = client.send(&[], of_domain("d").slice(..6), false).await;
     assert_eq!(client.call(&[], of_domain("d")).await, Code::Ok);
     tokio::time::advance(Duration::from_secs(10)).await;
     assert_eq!(code(response).await, Code::DeadlineExceeded);
-    drop(resume);
 }
 
 #[tokio::test]
