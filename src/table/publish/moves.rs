@@ -112,6 +112,12 @@ impl Table {
         self.moved_keys.add((spec.index(), seat.digest()), lack);
     }
 
+    /// Returns whether a request has moved a bucket, and no update has carried its new quota yet.
+    pub fn has_unpublished_move(&self, scope: ScopeIndex, digest: Digest) -> bool {
+        let MovedKeys { has_keys, waiting } = &self.moved_keys;
+        has_keys.load(Relaxed) && waiting.lock().lacks.get(&(scope, digest)).is_some_and(|lack| *lack != Lack::Nothing)
+    }
+
     /// Takes about `most` updates of moved keys.
     pub fn take_moves(&self, most: usize, now: Timestamp) -> Moves {
         let mut moves = Moves::default();

@@ -2,6 +2,7 @@
 
 mod fast_buckets;
 mod missed_updates;
+mod moves;
 mod old_files;
 
 use crate::{
