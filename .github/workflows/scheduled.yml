@@ -33,7 +33,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server memcached
       # One at a time, because some of these tests need gigabytes of memory. `write_corpus` only writes files.
       - run: >-
-          cargo test --locked --release --no-fail-fast -p peerlimit -p peerlimit-testkit
+          cargo test --locked --release --no-fail-fast -p peerlimit -p peerlimit-testkit -p peerlimit-simulations
           --test load --test simulation --test stores -- --ignored --skip write_corpus --test-threads 1
       - run: cargo test --locked --release --tests weekly_ -- --ignored --test-threads 1
       - run: cargo test --locked --release --test server weekly_ -- --ignored --test-threads 1

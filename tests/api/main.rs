@@ -1,4 +1,4 @@
-//! In-process tests of the public API. In addition, [`layers`] checks the dependencies between the library's modules.
+//! Quick tests of the public API that need no other program. In addition, [`layers`] checks the dependencies between the library's modules.
 
 #![allow(
     clippy::unwrap_used,

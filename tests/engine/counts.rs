@@ -2,17 +2,10 @@
 
 use CountsStatus::{Awaited, Complete, Waived};
 
-use super::{
-    networks::{Deployment as _, daily},
-    *,
-};
+use super::*;
 
 /// The `counts_timeout`, in seconds.
 const BOUND: u64 = 20;
-
-pub(super) fn addrs(ids: impl IntoIterator<Item = u8>) -> Vec<SocketAddr> {
-    ids.into_iter().map(|id| SocketAddr::from(([10, 0, 0, id], 7_946))).collect()
-}
 
 /// Starts a node whose discovery has not answered yet.
 fn start(net: &mut Net, tune: impl FnOnce(&mut EngineConfig)) {

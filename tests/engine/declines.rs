@@ -5,7 +5,7 @@ use peerlimit::{
     gossip::wire::{HEADER_LEN, OwnerRequest, RequestFrame},
 };
 
-use super::{exact::has_tag, *};
+use super::*;
 
 const DECIDE: Op = Op::Decide { keep: 0 };
 const TIMEOUT: Duration = Duration::from_millis(80);

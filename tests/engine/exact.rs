@@ -11,10 +11,6 @@ use super::*;
 const DECIDE: Op = Op::Decide { keep: 0 };
 const TIMEOUT: Duration = Duration::from_millis(60);
 
-pub(super) fn has_tag(frame: &Bytes, tag: Tag) -> bool {
-    frame[HEADER_LEN - 1] == tag as u8
-}
-
 /// Returns two nodes that are ready.
 pub(super) fn net() -> Net {
     let mut net = Net::pair(|_| {});

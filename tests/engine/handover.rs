@@ -5,12 +5,7 @@ use peerlimit::{
     gossip::wire::{ExactMessage, HEADER_LEN},
 };
 
-use super::{
-    counts::addrs,
-    exact::{NodeRequests as _, has_tag},
-    networks::{Deployment as _, daily},
-    *,
-};
+use super::{exact::NodeRequests as _, *};
 
 const TIMEOUT: Duration = Duration::from_millis(80);
 

@@ -1,12 +1,6 @@
 //! Strict admissions whose receipts reach only a part of the cluster.
 
-use super::{
-    counts::addrs,
-    exact::has_tag,
-    handover::StrictRequests as _,
-    networks::{Deployment as _, daily},
-    *,
-};
+use super::{handover::StrictRequests as _, *};
 
 /// Returns nodes after their first hand-over, and a key that the last node holds. The key has one permit left.
 fn net_with_voucher(count: u8, policy: PartitionPolicy) -> (Net, u64) {

@@ -1,6 +1,6 @@
 //! Refunds that find their bucket full must not cancel later requests of their node.
 
-use super::{counts::addrs, networks::Deployment as _, *};
+use super::*;
 
 fn refund(net: &mut Net, permits: u64) {
     let node = &net.nodes[0];

@@ -5,12 +5,7 @@ use peerlimit::{
     table::{Table, TableOptions},
 };
 
-use super::{
-    counts::addrs,
-    handover::StrictRequests as _,
-    networks::{Deployment as _, daily},
-    *,
-};
+use super::{handover::StrictRequests as _, *};
 
 struct Idle(Engine);
 

@@ -1,6 +1,6 @@
 //! The shares of mostly local scopes while the members change. Seven members have shares of 3 permits, and six of 4.
 
-use super::{exact::has_tag, networks::Deployment as _, *};
+use super::*;
 
 /// Lets one of seven members leave. The others get its leave message, but no gossip removes it from their lists.
 fn leave_without_gossip(net: &mut Net) {

@@ -3,9 +3,7 @@
 use peerlimit::{Op, gossip::wire::OwnerRequest};
 
 use super::{
-    counts::addrs,
-    exact::{NodeRequests as _, Requests as _, has_tag},
-    networks::{Deployment as _, daily},
+    exact::{NodeRequests as _, Requests as _},
     *,
 };
 

@@ -1,0 +1,23 @@
+//! Whole limiters on a network in memory, under faults, in long runs, or with a recipe of the guide.
+//!
+//! Use this folder for the handles, the middleware and the task that drives an engine. `peerlimit_testkit::virtual_net`
+//! has the network, with its pauses, kills, partitions and wrong clocks.
+
+mod admission_by_peek;
+mod cuts;
+mod events;
+mod late_updates;
+mod login_recipe;
+mod months;
+mod pauses;
+mod plan_changes;
+mod receipts;
+mod refills;
+mod returns;
+mod several;
+mod shop;
+mod slow_owners;
+#[cfg(unix)]
+mod socket_errors;
+mod stalls;
+mod wall_clocks;
