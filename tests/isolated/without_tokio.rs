@@ -165,7 +165,7 @@ fn blocking_wait_ends_on_one_of_four_workers_of_its_node() {
 
 #[allow(dead_code, unreachable_pub, reason = "the guide prints a program")]
 mod logins {
-    include!("../api/cluster/login_recipe/printed/logins.rs");
+    include!("../../simulations/nodes/login_recipe/printed/logins.rs");
 
     async fn verify(_name: &str, password: &str) -> Option<bool> {
         Some(password == "secret")
