@@ -201,6 +201,32 @@ def adds_only_a_volume_and_a_delay(stateful_set, deployment):
         check(spec[field] == deployment["spec"][field], f"the StatefulSet and the deployment differ in their {field}")
 
 
+def guide_fits_its_program():
+    """Checks the manifest of the page "Kubernetes" against the program of "Deploying". Returns its documents."""
+    path = pathlib.Path("src/guide/kubernetes.md")
+    manifest, delayed = re.findall(r"```yaml\n(.*?)```", path.read_text(), re.DOTALL)
+    service, deployment = yaml.safe_load_all(manifest)
+    program = pathlib.Path("src/guide/deploying.md").read_text()
+    template = deployment["spec"]["template"]
+    (container,) = template["spec"]["containers"]
+    given = {variable["name"]: variable.get("value") for variable in container["env"]}
+    check(set(given) == set(re.findall(r'var\("(\w+)"\)\?', program)), f"{path}: the program needs other variables")
+    gossip = re.search(r'var\("GOSSIP"\)\.unwrap_or\("0.0.0.0:(\d+)"', program)[1]
+    check(re.fullmatch(rf"{service['metadata']['name']}\..*\.:{gossip}", given["PEERS"]), f"{path}: PEERS is wrong")
+    selectors = [service["spec"]["selector"], deployment["spec"]["selector"]["matchLabels"]]
+    check(selectors == [template["metadata"]["labels"]] * 2, f"{path}: a selector does not match the pods")
+    drain = int(re.search(r"deadline = after_signal\(Duration::from_secs\((\d+)", program)[1])
+    needed = container["lifecycle"]["preStop"]["sleep"]["seconds"] + drain + CLOSE
+    check(template["spec"]["terminationGracePeriodSeconds"] > needed, f"{path}: the shutdown takes up to {needed} s")
+
+    with_delay = copy.deepcopy(deployment)
+    with_delay["spec"]["template"]["spec"]["containers"][0].update(yaml.safe_load(delayed))
+    for document in (deployment, with_delay):
+        probe = document["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]
+        check(given["HTTP"].endswith(f":{probe['tcpSocket']['port']}"), f"{path}: the probe has another port than HTTP")
+    return [(path, document) for document in (service, deployment, with_delay)]
+
+
 def severities(path):
     groups = yaml.safe_load(path.read_text())["groups"]
     return {rule["alert"]: rule.get("labels", {}).get("severity") for group in groups for rule in group["rules"]}
@@ -226,7 +252,9 @@ adds_only_a_volume_and_a_delay(stateful_set, deployment)
 sidecar = [*documents("sidecar/*.yaml")]
 schemas(sidecar)
 sidecar_fits_together(sidecar)
-for path, document in found + sidecar:
+printed = guide_fits_its_program()
+schemas(printed)
+for path, document in found + sidecar + printed:
     if document["kind"] == "Deployment":
         check(document["spec"].get("minReadySeconds", 0) >= DNS_CACHE, f"{path}: a rollout can outrun a DNS cache")
 alerts_have_a_severity()
@@ -234,4 +262,4 @@ for failure in failures:
     print(failure)
 if failures:
     sys.exit(1)
-print(f"{len(found + sidecar)} documents are valid in Kubernetes {' and '.join(VERSIONS)}, and consistent with each other and the program")
+print(f"{len(found + sidecar + printed)} documents are valid in Kubernetes {' and '.join(VERSIONS)}, and consistent with each other and the program")

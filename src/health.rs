@@ -2,7 +2,7 @@
 //!
 //! Start with [`Limiter::health`](crate::Limiter::health). It returns a [`Health`], which lists each current [`Problem`]
 //! with its remedy. A readiness probe reads the [`CountsStatus`]. [`Stats`] has the counters of a node, and
-//! [`ScopeStats`] those of one scope. [Operating](crate::guide::operations) shows how to monitor a cluster.
+//! [`ScopeStats`] those of one scope. [Troubleshooting](crate::guide::troubleshooting) lists the problems.
 //!
 //! Each type can also be imported from the crate's root, as in `use peerlimit::Health`.
 

@@ -103,7 +103,7 @@
 //!
 // Without its feature, an item has no page, so its link leads to the guide.
 #![cfg_attr(feature = "dns", doc = "[`DnsDiscoverer`]: crate::DnsDiscoverer")]
-#![cfg_attr(not(feature = "dns"), doc = "[`DnsDiscoverer`]: crate::guide::deploying#finding-peers")]
+#![cfg_attr(not(feature = "dns"), doc = "[`DnsDiscoverer`]: crate::guide::deploying#the-program")]
 #![cfg_attr(feature = "tower", doc = "[`RateLimitLayer`]: crate::http::RateLimitLayer")]
 #![cfg_attr(feature = "tower", doc = "[`http::key`]: crate::http::key")]
 #![cfg_attr(not(feature = "tower"), doc = "[`RateLimitLayer`]: crate::guide::middleware")]

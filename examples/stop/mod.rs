@@ -1,4 +1,4 @@
-//! The signals on which the examples stop. The section "Stopping" of the guide's page `deploying` explains the steps.
+//! The signals on which the examples stop. "In production" on the guide's page `deploying` explains why.
 
 use std::{io, time::Duration};
 

@@ -132,6 +132,8 @@ impl Limiter {
     /// The limiter can still be used afterwards, and then limits on its own. A second call of `close` only waits for
     /// new charges and refunds.
     ///
+    /// Under actix-web, await each `settle` of a reservation, because the runtimes of its workers end before `close`.
+    ///
     /// # What a stop can lose
     ///
     /// - `close` has two seconds to sync with a peer that stays. If that fails, as in an overload, the node warns, and

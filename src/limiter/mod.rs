@@ -129,7 +129,7 @@ use snapshots::Snapshots;
 /// its pending updates, and leaves the cluster unless the policy is
 /// [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority). But it waits for no peer, so **a drop can lose the
 /// last counts.** Like `close`, the drop saves the snapshot file and waits for the disk, unless the node was never
-/// used.
+/// used. A `settle` that you have not awaited can still hold a handle.
 ///
 /// # Suspended hosts
 ///
@@ -299,8 +299,8 @@ impl Limiter {
 
     /// Replaces the secrets that encrypt this node's traffic, and waits until the new secrets are in use.
     ///
-    /// The [guide](crate::guide::deploying#secrets) explains how to rotate the secret of a running cluster, or add a
-    /// first one. Without a [digest secret](Builder::digest_secret), every key gets a new, full bucket when the node
+    /// The [guide](crate::guide::keeping#changing-the-secret) explains how to rotate the secret of a running
+    /// cluster. Without a [digest secret](Builder::digest_secret), every key gets a new, full bucket when the node
     /// starts to encrypt with a new secret.
     ///
     /// The change is not persisted: after a restart, the node uses the secrets passed to its builder.

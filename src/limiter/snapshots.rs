@@ -81,7 +81,7 @@ impl Builder {
     /// counts then survive a stop of all nodes. Default: no file.
     ///
     /// The file need not exist, but its folder must exist and be writable. The
-    /// [guide](crate::guide::deploying#snapshots) explains what is restored.
+    /// [guide](crate::guide::keeping#snapshots) explains what is restored.
     ///
     /// A save runs on a thread of its own. It writes a temporary file with mode 600, syncs it, renames it, and syncs
     /// the folder if the file system can. The start tries each step, and fails if one does, unless the disk is only
@@ -94,6 +94,12 @@ impl Builder {
     /// Buckets refill for the age of the file, which the node takes from the wall clock. A file from the future has the
     /// age 0. If the clock of the saving node was behind, buckets refill for that much longer. If this node's clock is
     /// far ahead, it drops the counts of windows after an hour.
+    ///
+    /// The file has only hashes of keys and of the names of scopes. Its checksums detect damage, but not forgery. The
+    /// host's wall clock gives its age, even if the cluster has outvoted that clock.
+    ///
+    /// A failed save is repeated at the next interval. A save that hangs for a minute is reported as
+    /// `snapshot_failing`; a local limiter reports that in `health` and its metrics, but not in the log.
     ///
     /// # When nodes return with different files
     ///
@@ -110,6 +116,11 @@ impl Builder {
     ///   every node a file, and start all of them within `key_ttl` of each
     ///   other. <!-- test: histories_that_cannot_be_added_up_are_reported --> A partial merge also follows if all nodes
     ///   stop in an overload, with more unsent updates than their logs hold.
+    /// - After a partial merge, a key with 30 in the late file, and 20 new requests, may have 30 instead of 50.
+    /// - After an orderly stop under heavy load, quotas of up to a minute can lose half a burst for each key, because
+    ///   their counts are [summed](crate::guide::exceptions#summing). With the problem `overloaded`, any quota can lose
+    ///   counts.
+    /// - A crash loses more than one interval if the disk has stalled, or if an overload has delayed the updates.
     /// - A cluster remembers the 256 nodes that stopped last. If only a file or a cut-off node has the updates of a
     ///   forgotten one, they can be lost without a warning. Each key keeps the higher count or, after refunds, that of
     ///   the cluster. Delete the files of nodes that are gone for good.

@@ -9,7 +9,8 @@ fn guide_has_one_row_for_each_problem() {
         definition.lines().filter_map(|line| line.split_once(" = \"")?.1.strip_suffix("\",")).collect();
     assert!(kinds.contains(&peerlimit::health::ProblemKind::NoCounts.as_str()), "{kinds:?}");
 
-    let page = include_str!("../../src/guide/operations.md");
+    let page = include_str!("../../src/guide/troubleshooting.md");
+    let page = page.split_once("| Problem |").unwrap().1.split_once("\n\n").unwrap().0;
     let mut rows: Vec<_> =
         page.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once("` |")?.0)).collect();
     kinds.sort_unstable();
@@ -31,6 +32,6 @@ fn warnings_name_only_problems_that_the_guide_has() {
     ];
     for source in sources {
         let name = source.split_once("problem = \"").unwrap().1.split_once('"').unwrap().0;
-        assert!(include_str!("../../src/guide/operations.md").contains(&format!("\n| `{name}` |")), "{name}");
+        assert!(include_str!("../../src/guide/troubleshooting.md").contains(&format!("\n| `{name}` |")), "{name}");
     }
 }

@@ -25,7 +25,7 @@ spec:
       maxSurge: 1
       maxUnavailable: 0
   # A new pod finds no peer if all pods in a cached DNS answer are gone, so each pod must outlast that cache.
-  # See src/guide/deploying.md#quick-rollouts-and-cached-dns.
+  # See src/guide/kubernetes.md#why-the-rollout-pauses.
   minReadySeconds: 30
   template:
     metadata:
@@ -86,7 +86,7 @@ spec:
             failureThreshold: 120
           readinessProbe:
             # If an exact limit must never be exceeded, add the next line.
-            # See src/guide/deploying.md#when-all-pods-start-together.
+            # See src/guide/kubernetes.md#when-all-pods-start-together.
             # initialDelaySeconds: 40
             httpGet: { path: /ready, port: debug }
             periodSeconds: 2

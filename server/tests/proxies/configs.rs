@@ -23,8 +23,9 @@ pub(super) fn page(kind: Kind) -> String {
 
 /// Returns the title and the content of each code block of the pages that has a title.
 fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
-    static PAGES: LazyLock<String> =
-        LazyLock::new(|| Kind::ALL.map(page).concat() + &read("docs/proxies.md") + &read("docs/rules.md"));
+    static PAGES: LazyLock<String> = LazyLock::new(|| {
+        Kind::ALL.map(page).concat() + &["docs/proxies.md", "docs/rules.md", "docs/json.md"].map(read).concat()
+    });
     PAGES.split(" title=\"").skip(1).map(|rest| rest.split_once("```").unwrap().0.split_once("\"\n").unwrap())
 }
 

@@ -20,6 +20,7 @@ pub(super) use page::logins::KnownDevice;
 mod page {
     pub mod logins {
         include!("printed/logins.rs");
+        include!("printed/reset.rs");
 
         /// Takes as long as a password hash. The password `outage` finds no database.
         async fn verify(_name: &str, password: &str) -> Option<bool> {
@@ -60,7 +61,7 @@ pub(super) struct Fleet {
 struct Node {
     app: Router,
     process: Process,
-    _limiter: Limiter,
+    limiter: Limiter,
 }
 
 pub(super) struct Answer {
@@ -91,7 +92,7 @@ impl Fleet {
         let nodes = std::array::from_fn(|at| Node {
             app: page::app(logins(&limiters[at])),
             process: processes[at].clone(),
-            _limiter: limiters[at].clone(),
+            limiter: limiters[at].clone(),
         });
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         Self { network, nodes: Arc::new(nodes), serving: Arc::new(3.into()), requests: Arc::default() }
@@ -111,6 +112,10 @@ impl Fleet {
 
     pub(super) async fn status(&self, request: Request<Body>) -> u16 {
         self.begin(request).await.unwrap().status
+    }
+
+    pub(super) async fn reset(&self, client: IpAddr, name: &str) {
+        Logins::new(&self.nodes[0].limiter).reset(client, name).await.unwrap();
     }
 
     pub(super) fn last_process(&self) -> &Process {

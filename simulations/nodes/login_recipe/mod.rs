@@ -11,6 +11,7 @@ fn guide_has_the_tested_samples() {
     let page = include_str!("../../../src/guide/logins.md");
     for sample in [
         include_str!("printed/logins.rs"),
+        include_str!("printed/reset.rs"),
         include_str!("printed/axum.rs"),
         include_str!("printed/closed.rs"),
         include_str!("printed/lockout.rs"),

@@ -170,6 +170,22 @@ async fn accounts_that_fail_closed_keep_out_a_quarter_of_the_users_after_a_crash
 }
 
 #[tokio::test(start_paused = true)]
+async fn five_typos_refuse_the_right_password_for_twelve_minutes_unless_it_is_new() {
+    let fleet = Fleet::start().await;
+    for (name, typos) in [("ann", 5), ("bob", 50)] {
+        let typos = (0..typos).map(|at| login(address(at / 5), name, "typo"));
+        assert_eq!(guesses(&fleet, SECOND, typos.clone()).await, typos.len());
+        let refusal = fleet.begin(login(address(0), name, "secret")).await.unwrap();
+        assert_eq!((refusal.status, refusal.retry_after.div_ceil(60)), (429, 12), "{name}");
+        fleet.reset(address(0), &name.to_uppercase()).await;
+        sleep(SECOND).await;
+        for _node in 0..3 {
+            assert_eq!(fleet.status(login(address(0), name, "secret")).await, 204, "{name}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn uploads_that_hang_up_keep_out_no_user() {
     let fleet = Fleet::start().await;
     let endless = |_| Body::from_stream(tokio_stream::pending::<Result<Bytes, Infallible>>());

@@ -148,7 +148,7 @@ async fn weekly_object_store_keeps_the_count_through_300_pods() {
 
 #[test]
 fn guide_has_the_tested_recovery() {
-    assert!(include_str!("../../../src/guide/paid_plan.md").contains(include_str!("recover.rs")));
+    assert!(include_str!("../../../src/guide/troubleshooting.md").contains(include_str!("recover.rs")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,7 +19,7 @@ pub const MAX_SECRETS: usize = 8;
 /// [`from_file`](Self::from_file), and pass the result to [`Builder::secret`](crate::Builder::secret).
 ///
 /// A node holds 1 to 8 secrets of 32 random bytes each. It encrypts with the first secret, and accepts messages that
-/// are encrypted with any of them. Several secrets thus allow a [rotation](crate::guide::deploying#secrets) without
+/// are encrypted with any of them. Several secrets thus allow a [rotation](crate::guide::keeping#changing-the-secret) without
 /// downtime. The bytes are overwritten when the last clone is dropped, and [`Debug`](fmt::Debug) never shows them.
 ///
 /// ```

@@ -1,5 +1,7 @@
 //! The keys that the built-in extractors produce, for methods that take a key.
 //!
+//! If your own closure in [`from_fn`](super::from_fn) writes the key, pass the same bytes to these methods.
+//!
 //! A limiter sees only bytes. The key of a bearer token is its digest, and the key of an address is binary. So
 //! `block("sk-abc")` and `exempt("127.0.0.1")` match no request. Each function here returns the key that the extractor
 //! of the same name writes:

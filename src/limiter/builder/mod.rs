@@ -121,7 +121,7 @@ impl Builder {
     /// count each key separately, so each group admits the whole quota. The digest secret does not encrypt anything.
     ///
     /// To add a digest secret to a running cluster without resetting its counts, pass the encryption secret that is in
-    /// use; see the [guide](crate::guide::deploying#secrets). Keep it in a file of its own, which no rotation changes.
+    /// use; see the [guide](crate::guide::rare_setups#adding-a-digest-secret). Keep it in a file of its own, which no rotation changes.
     /// Protect that file: it still decrypts traffic that was recorded while it was the encryption secret.
     ///
     /// | `secret` is | keys are hashed with |
@@ -312,7 +312,7 @@ impl Builder {
     /// warns when it stops waiting, and nodes that then join through it do not wait.
     ///
     /// The timeout does not end the wait for a live member that started at least this long before the node. See
-    /// [How long a new node waits](crate::guide::deploying#how-long-a-new-node-waits).
+    /// [The wait for the counts](crate::guide::rare_setups#the-wait-for-the-counts).
     pub fn counts_timeout(mut self, timeout: Duration) -> Self {
         self.counts_timeout = timeout;
         self
@@ -404,7 +404,13 @@ impl Builder {
     /// From 100 ms to ten minutes. Default: 3 s.
     ///
     /// A member that is cut off for up to this time stays a member. A shorter time ends the refusals after a crash
-    /// sooner, but lets a shorter cut [split the cluster](crate::guide::exact#brief-network-faults).
+    /// sooner, but lets a shorter cut [split the cluster](crate::guide::exact#partitions).
+    ///
+    /// With the defaults, the keys of a crashed node are refused for about five seconds in a limit that fails closed.
+    /// With a `probe_interval` of 200 ms and a timeout of 600 ms, a crash refuses a seventh as many customers, but a
+    /// cut of one second counts as a partition. A node whose link flaps, or loses most packets, can stay a member.
+    /// Requests for its keys then keep timing out, until you [find and stop
+    /// it](crate::guide::troubleshooting#owners-keep-timing-out).
     pub fn suspicion_timeout(mut self, timeout: Duration) -> Self {
         self.pace.suspicion_timeout = timeout;
         self

@@ -24,8 +24,9 @@ impl Builder {
     /// stops clients from crafting a key that collides with another client's key. Default: no secret, in which case
     /// [`start`](Self::start) logs a warning.
     ///
-    /// See [`Secrets`] for the formats of a secret. The [guide](crate::guide::deploying#secrets) explains when to set
-    /// one, and how to replace or introduce one in a running cluster.
+    /// Without a secret, any process that reaches the port can join the cluster. See [`Secrets`] for the formats of a
+    /// secret. The guide explains how to [replace one](crate::guide::keeping#changing-the-secret), and how to
+    /// [introduce one](crate::guide::rare_setups#turning-on-encryption) in a running cluster.
     pub fn secret(mut self, secrets: Secrets) -> Self {
         self.secrets = Some(secrets);
         self

@@ -28,7 +28,8 @@ use super::{
 
 impl Builder {
     /// Starts the node on a thread of its own. Prefer this method in a service: busy or blocked tasks of your runtime
-    /// then cannot delay the node's messages. The caller needs no async runtime.
+    /// then cannot delay the node's messages. The caller needs no async runtime. The price is one thread, and slower exact
+    /// decisions, which have to reach that thread.
     ///
     /// The method binds the port, and blocks while it restores any snapshots. It does not wait for peers; for that,
     /// call [`Limiter::ready`] or [`Limiter::wait_for_counts`].
@@ -47,7 +48,7 @@ impl Builder {
     /// The discoverers run on the node's thread too. A discoverer that blocks stops the node meanwhile, and
     /// `block_in_place` panics there, so use `spawn_blocking`.
     ///
-    /// The limiter's async methods work on any tokio runtime. If the limiter is in a `static`, call
+    /// The limiter's async methods work on any executor. If the limiter is in a `static`, call
     /// [`close`](Limiter::close) before `main` returns, because Rust never drops a `static`.
     ///
     /// **Start the limiter after any fork,** such as that of a daemon. A child process lacks the limiter's threads. Its

@@ -39,6 +39,10 @@ impl Exact {
     /// With a store, the default is the store's timeout. If the store sets none, the default is 50 ms under `Decide`,
     /// and one second under the other policies.
     ///
+    /// While the owners answer, a timeout of up to a second only delays the resend of a lost datagram. If an owner
+    /// keeps missing the timeout of most requests, its peers report the problem `exact_trouble`. `Preset::Wan` does not
+    /// change the default. See also [what a short timeout must cover](crate::guide::rare_setups#short-timeouts).
+    ///
     /// # Errors
     ///
     /// Returns an error if the timeout is out of range.

@@ -1,53 +1,43 @@
-use std::time::Duration;
+use std::{env::var, error::Error, time::Duration};
 
-use axum::{Router, extract::Request, http::StatusCode, middleware::map_request, routing::get};
-use peerlimit::http::{Limit, RateLimitLayer};
-use peerlimit::{DnsDiscoverer, Limiter, Quota, Secrets, Window, keys};
+use axum::{Router, http::StatusCode, routing::get};
+use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
 use tokio::{net::TcpListener, signal::unix::{SignalKind, signal}};
 
-/// How long open requests may take after a signal. It must cover the longest request.
-const DRAIN: Duration = Duration::from_secs(5);
-
-#[derive(Clone)]
-struct Customer(u64);
-
-async fn authenticate(mut request: Request) -> Result<Request, StatusCode> {
-    let customer = match request.headers().get("authorization") { // stands for your database
-        Some(token) if token == "Bearer ann" => Customer(1),
-        _ => return Err(StatusCode::UNAUTHORIZED),
-    };
-    request.extensions_mut().insert(customer);
-    Ok(request)
-}
-
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt::init(); // shows the node's warnings
-    let limiter = Limiter::builder(Quota::per_calendar(10_000, Window::Month))
-        .cluster("api-production") // give staging another name and other secrets
-        .discover(DnsDiscoverer::new(std::env::var("PEERS_DNS")?, 7946))
-        .secret(Secrets::from_file("/run/secrets/peerlimit")?)
-        .digest_secret(std::fs::read("/run/secrets/peerlimit-digest")?)
-        .snapshot_file("/var/lib/api/counts")
-        .start_on_thread()?;
-    // Create scopes and load their rules here.
-    limiter.wait_for_counts().await;
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt::init(); // without a subscriber, you see no warnings
 
-    let months = limiter.clone();
-    let by_customer =
-        Limit::from_extension(move |c: &Customer| Ok((months.clone(), keys::number(c.0))));
-    let app = event_stream()
-        .route("/", get(|| async { "hello" }))
-        .layer(RateLimitLayer::limits(by_customer))
-        .layer(map_request(authenticate));
-    let deadline = after_signal(DRAIN)?;
+    // 1. Start the node on its own thread, where busy handlers cannot delay it.
+    let limiter = Limiter::builder(Quota::per_second(100)) // only for `limiter.check`
+        .cluster("api-production")
+        .bind(var("GOSSIP").unwrap_or("0.0.0.0:7946".into()).parse()?)
+        .discover(StaticDiscoverer::new(var("PEERS")?.split(',')))
+        .secret(Secrets::parse(&var("SECRET")?)?)
+        .digest_secret(var("DIGEST_SECRET")?) // a second secret, which never changes
+        .snapshot_file(var("SNAPSHOT")?) // such as /var/lib/api/counts
+        .start_on_thread()?;
+
+    // 2. Create your scopes, and load their rules. This one admits three requests a day.
+    let demo = limiter.scope("demo", Quota::per_day(3));
+    let hello = async move || match demo.allow("everyone") {
+        true => StatusCode::OK,
+        false => StatusCode::TOO_MANY_REQUESTS,
+    };
+    let app = event_stream().route("/", get(hello));
+
+    // 3. Copy the counts from the running nodes, and only then open your port.
+    limiter.wait_for_counts().await;
     let stop = after_signal(Duration::ZERO)?;
-    let listener = TcpListener::bind("0.0.0.0:8080").await?;
+    let deadline = after_signal(Duration::from_secs(5))?; // must cover your longest request
+    let listener = TcpListener::bind(var("HTTP")?).await?;
     tokio::select! {
         served = axum::serve(listener, app).with_graceful_shutdown(stop) => served?,
-        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping"),
+        () = deadline => eprintln!("requests are still open; stopping anyway"),
     }
-    limiter.close().await; // sends the last updates, and saves the snapshot
+
+    // 4. Hand the last counts to the other nodes.
+    limiter.close().await;
     Ok(())
 }
 

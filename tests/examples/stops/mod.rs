@@ -73,7 +73,7 @@ fn kubernetes_example_serves_only_its_customers() {
     }
 }
 
-/// The program in the guide's page `deploying`, with one more route.
+/// The program in the guide's page `deploying`, with the two lines of "Keeping counts", and with one more route.
 mod deploying {
     include!("deploying.rs");
 
@@ -96,32 +96,31 @@ fn program_of_the_guide_keeps_its_counts_through_a_stop_with_an_open_stream() {
     if env::var_os("PEERLIMIT_IS_SERVICE").is_some() {
         return deploying::run();
     }
-    let block = include_str!("../../../src/guide/deploying.md").split("```").nth(1).unwrap();
-    let program = block.split_once('\n').unwrap().1.replace("Router::new()", "event_stream()");
+    let block = |page: &'static str, at| page.split("```").nth(at).unwrap().split_once('\n').unwrap().1;
+    let diff = block(include_str!("../../../src/guide/keeping.md"), 1);
+    let changed: String = diff.split_inclusive('\n').map(|line| &line[1..]).collect();
+    let program = block(include_str!("../../../src/guide/deploying.md"), 3).replace("Router::new()", "event_stream()");
+    let program = program.replace("        .start_on_thread()?;\n", &changed);
     assert!(program == include_str!("deploying.rs"), "deploying.rs must be:\n{program}");
-    // The resolver answers for `.invalid` without a name server. The mounts may hide the path of the test program.
+    // Each start has another secret.
     let script = format!(
-        "mount -n --bind run /run; mount -n --bind lib /var/lib; mount -n --bind etc /etc
-        PEERLIMIT_IS_SERVICE=1 PEERS_DNS=peers.invalid. exec /proc/{}/exe --exact --nocapture {}",
+        "export SECRET=$(openssl rand -hex 32) DIGEST_SECRET=$(cat digest) SNAPSHOT=counts
+        PEERLIMIT_IS_SERVICE=1 PEERS=10.0.0.1:7946 HTTP=0.0.0.0:8080 exec /proc/{}/exe --exact --nocapture {}",
         std::process::id(),
         thread::current().name().unwrap(),
     );
     with_each_signal(&[("deploying", script)], |host, _, script, signal| {
-        host.run(
-            "mkdir -p run/secrets lib/api etc; echo nameserver 127.0.0.1 >etc/resolv.conf
-            for file in peerlimit peerlimit-digest; do openssl rand -hex 32 >run/secrets/$file; done",
-        );
+        host.run("openssl rand -hex 32 >digest");
+        let two_statuses = || host.run(&format!("{STATUS} 'localhost:8080/?[1-2]'"));
         let mut service = host.serve(script, 8080);
-        assert_eq!(host.run(&format!("{CURL} 'localhost:8080/?[1-99]'")).matches("hello").count(), 99);
-        assert_eq!(host.run(&format!("{STATUS} -H 'authorization: Bearer invented' localhost:8080")), "401");
+        assert_eq!(two_statuses(), "200200");
         let stream = host.start(&format!("exec {CURL} localhost:8080/events"));
         stream.wait_for_output("data: open");
         service.stop(signal);
-        assert!(service.output().contains("still open after 5s"), "{}", service.output());
+        assert!(service.output().contains("requests are still open"), "{}", service.output());
 
         let _restarted = host.serve(script, 8080);
-        let response = host.run(&format!("{CURL} -i localhost:8080"));
-        assert!(response.contains(";r=9899;"), "{response}");
+        assert_eq!(two_statuses(), "200429");
     });
 }
 
