@@ -3,6 +3,8 @@
 //! Use this folder for the handles, the middleware and the task that drives an engine. `peerlimit_testkit::virtual_net`
 //! has the network, with its pauses, kills, partitions and wrong clocks.
 
+#![allow(clippy::disallowed_methods, reason = "tests on the paused clock of tokio")]
+
 mod admission_by_peek;
 mod cuts;
 mod events;

@@ -1,5 +1,4 @@
 //! Changes between token buckets that refill, on whole nodes. The same calls on `Limiter::local` give the right answers.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests on the paused clock of tokio")]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Whole nodes whose hosts have wrong wall clocks, or right ones beside a monotonic clock that stops.
-#![allow(clippy::disallowed_methods, reason = "the clock of tokio is paused")]
 
 mod clients;
 mod frozen;

@@ -10,7 +10,6 @@ use peerlimit::{Configured, Decision, Limiter, ManualClock, OnTimeout, Quota, Re
 use peerlimit_testkit::{
     http::now,
     several::{PATIENT, assert_refunds_outlast_a_drop, cluster, virtual_cluster, wait_for_count},
-    virtual_net::lone_node,
 };
 
 fn exact(scope: &Scope) -> Configured {
