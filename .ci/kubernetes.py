@@ -224,7 +224,17 @@ def guide_fits_its_program():
     for document in (deployment, with_delay):
         probe = document["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]
         check(given["HTTP"].endswith(f":{probe['tcpSocket']['port']}"), f"{path}: the probe has another port than HTTP")
-    return [(path, document) for document in (service, deployment, with_delay)]
+
+    for change in re.search(r"```diff\n(.*?)```", path.read_text(), re.DOTALL)[1].split("\n\n"):
+        old, new = ("".join(line[1:] + "\n" for line in change.splitlines() if line[0] != sign) for sign in "+-")
+        check(manifest.count(old) == 1, f"{path}: the manifest lacks {old}")
+        manifest = manifest.replace(old, new)
+    _, stateful_set = yaml.safe_load_all(manifest)
+    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+    added = {variable["name"] for variable in container["env"]} - set(given)
+    check(added == SNAPSHOT_VARIABLES, f"{path}: the StatefulSet adds the variables {sorted(added)}")
+    check(container["readinessProbe"]["initialDelaySeconds"] >= DNS_CACHE, f"{path}: a rollout can outrun a DNS cache")
+    return [(path, document) for document in (service, deployment, with_delay, stateful_set)]
 
 
 def severities(path):

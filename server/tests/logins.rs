@@ -14,7 +14,7 @@ use crate::{
 /// Starts three instances with the flags of a printed command.
 fn start(rules: &str, command: &str) -> (Folder, [Server; 3]) {
     // On a busy machine, a timeout could consume a permit that no request gets.
-    let command = printed(command).replace("500ms", "30s");
+    let command = printed(command).replace("500ms", "30s").replace(" --admin 127.0.0.1:8082", "");
     let flags: Vec<_> = command.split_whitespace().skip(2).collect();
     let folder = Folder::new();
     let servers = cluster(&folder.write("rules.yaml", rules), &flags);

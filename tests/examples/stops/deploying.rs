@@ -18,7 +18,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .snapshot_file(var("SNAPSHOT")?) // such as /var/lib/api/counts
         .start_on_thread()?;
 
-    // 2. Create your scopes, and load their rules. This one admits three requests a day.
+    // 2. Create your scopes (named limits). This one admits three requests at once, and
+    // regains three a day.
     let demo = limiter.scope("demo", Quota::per_day(3));
     let hello = async move || match demo.allow("everyone") {
         true => StatusCode::OK,
