@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{curl::curl, support::PATIENCE};
 
-const GUIDE: &str = include_str!("../../../docs/rare-setups.md");
+const GUIDE: &str = include_str!("../../../src/guide/middleware.md");
 const UPLOAD: usize = 900_000;
 /// How many clients send requests at once, for each of the two customers.
 const CLIENTS: usize = 4;
@@ -36,7 +36,7 @@ fn limited() -> Router {
 
 /// Returns a code block of the guide's section on uploads.
 fn recipe(language: &str) -> &'static str {
-    let section = GUIDE.split_once("## Uploads").unwrap().1;
+    let section = include_str!("../../../docs/rare-setups.md").split_once("## Uploads").unwrap().1;
     section.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0
 }
 
