@@ -3,6 +3,6 @@ name: peerlimit-server
 description: A central rate limit service for Envoy and other proxies, without Redis
 type: application
 # Both are the version in ../Cargo.toml.
-version: 0.1.15
-appVersion: 0.1.15
+version: 0.1.16
+appVersion: 0.1.16
 kubeVersion: ">=1.30.0-0"
