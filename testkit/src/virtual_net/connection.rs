@@ -24,6 +24,17 @@ const BUFFER: usize = 64 << 10;
 const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
 const KEEPALIVE: Duration = Duration::from_secs(4);
 
+/// A fault of a host's connections that spares its datagrams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TcpFault {
+    /// A firewall drops each attempt to connect.
+    Blocked,
+    /// A proxy closes a connection once one direction exceeds this many bytes.
+    BreaksAfter(usize),
+    /// No more than this many bytes arrive in each direction, as if the MTU were wrong.
+    HangsAfter(usize),
+}
+
 /// One end of a connection.
 #[derive(Debug)]
 pub(super) struct End {
@@ -42,6 +53,9 @@ struct Way {
 
 pub(super) async fn open(client: Process, to: SocketAddr) -> io::Result<Box<dyn Connection>> {
     let forth = Arc::new(Way { from: client.clone(), to });
+    if forth.fault() == Some(TcpFault::Blocked) {
+        return pending().await;
+    }
     forth.carry(b"SYN").await;
     forth.carry(b"ACK").await;
     let port = client.network.port(to).ok_or(ErrorKind::ConnectionRefused)?;
@@ -71,6 +85,7 @@ impl Way {
         mut sender_lives: JoinSet<()>,
     ) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(BUFFER);
+        let mut total = 0;
         loop {
             bytes.clear();
             let length = tokio::select! {
@@ -82,7 +97,20 @@ impl Way {
             if length == 0 {
                 return Ok(());
             }
-            arrived.write_all(&bytes).await?;
+            total += length;
+            match self.fault() {
+                Some(TcpFault::BreaksAfter(most)) if total > most => return Ok(()),
+                Some(TcpFault::HangsAfter(most)) if total > most => return pending().await,
+                _ => arrived.write_all(&bytes).await?,
+            }
+        }
+    }
+
+    fn fault(&self) -> Option<TcpFault> {
+        let faults = &self.from.network.state().tcp_faults;
+        match (faults.get(&self.from.addr()), faults.get(&self.to)) {
+            (Some(fault), None) | (None, Some(fault)) => Some(*fault),
+            (Some(_), Some(_)) | (None, None) => None,
         }
     }
 

@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::wait_async::eventually;
 
 pub use clocks::{IN_1970, Machine};
+pub use connection::TcpFault;
 pub use process::{Process, despite_pauses};
 pub use shortcuts::{DELIVERY_TIME, TIMEOUT, delivered, lone_node, network, ready_nodes, start_date};
 
@@ -76,6 +77,7 @@ struct State {
     loss: f64,
     partition: Option<Partition>,
     vanished: BTreeMap<SocketAddr, Instant>,
+    tcp_faults: BTreeMap<SocketAddr, TcpFault>,
     interceptor: Option<Interceptor>,
     fingerprint: u64,
 }
@@ -92,6 +94,7 @@ impl Network {
             loss: 0.0,
             partition: None,
             vanished: BTreeMap::new(),
+            tcp_faults: BTreeMap::new(),
             interceptor: None,
             fingerprint: 0,
         })))
@@ -159,6 +162,16 @@ impl Network {
 
     pub fn heal(&self) {
         self.state().partition = None;
+    }
+
+    /// Disturbs the connections from and to a host, until [`repair_tcp`](Self::repair_tcp). Two disturbed hosts still
+    /// reach each other, like those of a new subnet.
+    pub fn disturb_tcp(&self, host: &Process, fault: TcpFault) {
+        self.state().tcp_faults.insert(host.addr(), fault);
+    }
+
+    pub fn repair_tcp(&self, host: &Process) {
+        self.state().tcp_faults.remove(&host.addr());
     }
 
     /// Lets a test read, delay or drop each datagram from now on. The function must not call the network.
