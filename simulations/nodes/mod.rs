@@ -18,6 +18,7 @@ mod refills;
 mod returns;
 mod several;
 mod shop;
+mod sick_members;
 mod slow_owners;
 #[cfg(unix)]
 mod socket_errors;

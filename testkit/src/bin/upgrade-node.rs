@@ -30,6 +30,7 @@
 //! `small-plan` is a plan in the scope `caller`.
 //! The scope `shares` is mostly local if the release can do that, and plain exact otherwise.
 //! In a cluster whose name begins with `summing`, the node sums as if it were under pressure.
+//! If the name begins with `hasty`, the node does not wait for the counts.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
@@ -116,7 +117,9 @@ impl Node {
         let shares = shares.mostly_local();
         limiter.ready().await;
         #[cfg(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3")))]
-        assert_ne!(limiter.wait_for_counts().await, peerlimit::CountsStatus::Waived);
+        if !cluster.starts_with("hasty") {
+            assert_ne!(limiter.wait_for_counts().await, peerlimit::CountsStatus::Waived);
+        }
         Self {
             limiter,
             named,

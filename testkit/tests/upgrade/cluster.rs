@@ -34,7 +34,7 @@ impl fmt::Display for Group {
 }
 
 pub struct Cluster {
-    name: String,
+    pub name: String,
     sealed: bool,
     /// The running nodes, oldest first.
     pub nodes: Vec<Node>,

@@ -7,6 +7,8 @@
 #![allow(unreachable_pub, reason = "modules of a test are private by nature")]
 
 mod cluster;
+#[cfg(target_os = "linux")]
+mod firewall;
 mod process;
 mod systems;
 

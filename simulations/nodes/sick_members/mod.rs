@@ -1,0 +1,15 @@
+//! New members that stay sick for minutes, as in a deploy that stalls.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `service` | nodes with limits of each kind |
+//! | `clients` | the customers of the healthy nodes, and the wrong answers that they can notice |
+//! | `sickness` | the life of a sick member |
+//! | `grid` | one test for each sickness, in which all calls go to the healthy nodes |
+//! | `serving` | nodes that get calls although they lack the counts |
+
+mod clients;
+mod grid;
+mod service;
+mod serving;
+mod sickness;
