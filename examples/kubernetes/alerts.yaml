@@ -69,6 +69,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} shares no limits with some peers; give all nodes the same digest secret"
+      - alert: PeerlimitRulesDiffer
+        expr: min by (job) (peerlimit_rules_fingerprint) != max by (job) (peerlimit_rules_fingerprint)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the nodes of {{ $labels.job }} have different quotas or rules; those of a key's owner apply on all nodes"
       - alert: PeerlimitClockSkew
         expr: peerlimit_clock_skew_seconds > 10
         for: 5m

@@ -97,6 +97,18 @@ impl Limiter {
     /// The log and [`Health::problems`](super::Health::problems) show why the node waits. The result is
     /// [`CountsStatus::Awaited`] only if the node has stopped, or the process has forked.
     ///
+    /// # Owners while a node lacks the counts
+    ///
+    /// A node that lacks the counts of a member which started at least five seconds earlier owns no exact keys, and
+    /// admits nothing in a mostly local scope without their owners. That also holds after
+    /// [`waive_counts`](Self::waive_counts), after the `counts_timeout`, and with a snapshot. It has these costs:
+    ///
+    /// - Some calls of all nodes take one more round trip. If most nodes wait, a timeout of 50 ms can be too short.
+    /// - The node takes keys if each such member leaves, is silent, or lacks the scope. About one burst can exceed its
+    ///   quota at that moment. <!-- test: scope_that_only_the_waiting_nodes_have_gets_owners -->
+    /// - If TCP is blocked between all nodes, the oldest one owns all keys.
+    /// - After a partition, the keys that only such a node has spent can pass until it has synced with a peer.
+    ///
     /// # When counts are missing
     ///
     /// - If a new node cannot tell whether it will get counts, as beside nodes with another secret, it stops waiting
@@ -166,7 +178,8 @@ impl Limiter {
     }
 
     /// Ends the [wait for the counts](Self::wait_for_counts) as soon as the node is ready. Nodes that then join through
-    /// this one do not wait either. The node still fetches the counts if it can.
+    /// this one do not wait either, and [own keys](crate::guide::exceptions#a-sick-member) without having their counts.
+    /// The node still fetches the counts if it can.
     pub fn waive_counts(&self) {
         self.shared.node.iter().for_each(Node::waive_counts);
     }

@@ -54,3 +54,20 @@ tests:
       - series: peerlimit_owner_timeouts_total{job="peerlimit", instance="c"}
         values: _x10 0 40+0x50
     promql_expr_test: *never_fires
+
+  - name: a canary has other rules from minute 10 to 40, beside another service and a quick rollout
+    interval: 1m
+    input_series:
+      - series: peerlimit_rules_fingerprint{job="api", instance="a"}
+        values: 7+0x60
+      - series: peerlimit_rules_fingerprint{job="api", instance="canary"}
+        values: _x10 9+0x30 stale
+      - series: peerlimit_rules_fingerprint{job="shop", instance="b"}
+        values: 3+0x15 4+0x45
+      - series: peerlimit_rules_fingerprint{job="shop", instance="c"}
+        values: 3+0x22 4+0x38
+    promql_expr_test:
+      - expr: count by (job) (count_over_time(ALERTS{alertname="PeerlimitRulesDiffer", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - { labels: '{job="api"}', value: 1 }
