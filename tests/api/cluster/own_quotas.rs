@@ -100,7 +100,8 @@ async fn waiter_gets_its_turn_after_a_slower_quota() {
     for key in (0..8).map(keys::number) {
         assert!(nodes[0].default_scope().with_quota(DAILY).unwrap().check_n(&key, 100).allowed);
         delivered("the count has arrived", || !nodes[1].peek(&key).allowed).await;
-        timeout(PATIENCE, nodes[1].until_ready(&key)).await.unwrap().unwrap();
+        // As in one process, all 100 permits refill at the new rate.
+        timeout(Duration::from_millis(5_200), nodes[1].until_ready(&key)).await.unwrap().unwrap();
     }
 }
 

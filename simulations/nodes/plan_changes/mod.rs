@@ -1,5 +1,8 @@
 //! Changes between token buckets that refill, on whole nodes. The same calls on `Limiter::local` give the right answers.
 
+mod aimed;
+mod returns;
+
 use std::time::Duration;
 
 use peerlimit::{
@@ -216,6 +219,8 @@ fn quick_switches_get_at_most_the_largest_burst_and_the_highest_rate() {
             let mut random = StdRng::seed_from_u64(seed);
             let naming = Naming::ALL[seed as usize % 3];
             let service = Service::cluster::<3>(seed, Mode::ALL[seed as usize % 4], naming).await;
+            // A move that overtakes its admissions lets these refill at the new rate, as `Scope::plan` states.
+            service.network.set_delay_millis(1..=1);
             let start = Instant::now();
             let mut permits = 0;
             for turn in 0..1_000 {
@@ -358,7 +363,7 @@ async fn move_cuts_no_count_on_a_peer_that_has_named_no_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forgotten_plan_empties_no_count_on_peers_and_is_reported() {
+async fn forgotten_plan_moves_all_copies_and_is_reported() {
     let log = Log::default();
     let _capturing = log.capture_thread_up_to(tracing::Level::WARN);
     let service = Service::cluster::<3>(0, Mode::Approximate, Naming::Plan).await;
@@ -369,7 +374,22 @@ async fn forgotten_plan_empties_no_count_on_peers_and_is_reported() {
     sleep(100 * SECOND).await;
     assert!(!scopes[0].allow("eve"));
     sleep(20 * SECOND).await;
-    assert!(daily[1..].iter().all(|limit| limit.usage("eve").used == 999));
+    assert!(daily[1..].iter().all(|limit| limit.usage("eve").used == 0));
     let _decision = daily[0].check("eve");
     assert!(log.text().contains("keeps alternating"), "{}", log.text());
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_to_a_node_without_rules_cuts_no_larger_quota_on_its_peers() {
+    let service = Service::cluster::<3>(0, Mode::Approximate, Naming::Plan).await;
+    let scopes = [0, 1, 2].map(|at| service.plain("api", at).scope().clone());
+    let rules = || Rules::new().quota_for("eve", Quota::per_day(10_000));
+    scopes[0].set_rules(rules()).unwrap();
+    assert!(scopes[0].check_n("eve", 5_000).allowed);
+    sleep(2 * SECOND).await;
+    service.nodes[0].close().await;
+    assert!(!scopes[1].allow("eve"));
+    sleep(2 * SECOND).await;
+    scopes[2].set_rules(rules()).unwrap();
+    assert_eq!(scopes[2].usage("eve").used, 5_000);
 }
