@@ -1,13 +1,11 @@
 //! Following the files with a port's certificates, token or secrets. Like the rules, they are read again every second.
 
-use std::thread;
-
 use anyhow::Context as _;
 use metrics::{describe_gauge, gauge};
 
 use crate::{
     disk_watch::DiskWatch,
-    reload::{INTERVAL, SETTLE},
+    reload::{INTERVAL, read_change},
     tasks,
 };
 
@@ -72,14 +70,8 @@ struct Follower<S: Source> {
 impl<S: Source> Follower<S> {
     /// Tries rejected files again each time, because a certificate may become valid while its file stays the same.
     fn poll(&mut self) {
-        let content = self.disk.during(|| self.source.read());
-        if self.failure.is_none() && content.as_ref() == Ok(&self.in_force) {
-            return;
-        }
-        thread::sleep(SETTLE);
-        if content != self.disk.during(|| self.source.read()) {
-            return;
-        }
+        let is_new = |content: &Result<_, _>| self.failure.is_some() || content.as_ref() != Ok(&self.in_force);
+        let Some(content) = read_change(&self.disk, || self.source.read(), is_new) else { return };
         let replace = |content| {
             self.source.replace(&self.in_force, &content).map_err(|error| format!("{error:#}"))?;
             Ok(content)

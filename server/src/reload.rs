@@ -28,7 +28,7 @@ use crate::{
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// A change is loaded if a second read after this time agrees. A single read may see a half-written file, or some files
 /// from before a swap and some from after it.
-pub(crate) const SETTLE: Duration = Duration::from_millis(200);
+const SETTLE: Duration = Duration::from_millis(200);
 /// More rules get a warning about their metrics.
 const MANY_RULES: usize = 10_000;
 
@@ -76,7 +76,7 @@ impl Reloader {
         let in_force = files.fingerprint();
         let mut this =
             Self { staleness: Arc::default(), paths, dialect, in_force, handled: Ok(in_force), skipped: Vec::new() };
-        this.log_skipped(&files);
+        log_skipped(&files, &mut this.skipped);
         Ok((this, files.parse(dialect)?))
     }
 
@@ -107,17 +107,14 @@ impl Reloader {
     }
 
     fn poll(&mut self, decider: &Decider, disk: &DiskWatch) {
-        let first = disk.during(|| Files::read(&self.paths));
-        let first = first.inspect(|files| self.log_skipped(files)).map(|files| files.fingerprint());
-        if first == self.handled {
-            return;
-        }
-        thread::sleep(SETTLE);
-        let files = disk.during(|| Files::read(&self.paths));
-        if files.as_ref().map(Files::fingerprint) != first.as_ref().copied() {
-            return;
-        }
-        self.handled = first;
+        let is_new = |files: &Result<Files, LoadError>| {
+            if let Ok(files) = files {
+                log_skipped(files, &mut self.skipped);
+            }
+            reading(files) != self.handled
+        };
+        let Some(files) = read_change(disk, || Files::read(&self.paths), is_new) else { return };
+        self.handled = reading(&files);
         let previous = decider.rules();
         let load = || {
             let files = files?;
@@ -164,11 +161,30 @@ impl Reloader {
         }
         tracing::info!(domains, rules, fingerprint = self.in_force, "rule files loaded");
     }
+}
 
-    fn log_skipped(&mut self, files: &Files) {
-        for file in files.skipped.iter().filter(|file| !self.skipped.contains(file)) {
-            tracing::warn!(?file, "name does not end in .yaml or .yml; skipping the file");
-        }
-        self.skipped.clone_from(&files.skipped);
+/// Reads files, and returns their content if it is new, and a second read after [`SETTLE`] agrees.
+pub(crate) fn read_change<T: PartialEq>(
+    disk: &DiskWatch,
+    read: impl Fn() -> T,
+    is_new: impl FnOnce(&T) -> bool,
+) -> Option<T> {
+    let first = disk.during(&read);
+    if !is_new(&first) {
+        return None;
     }
+    thread::sleep(SETTLE);
+    (disk.during(&read) == first).then_some(first)
+}
+
+fn reading(files: &Result<Files, LoadError>) -> Reading {
+    files.as_ref().map(Files::fingerprint).map_err(LoadError::clone)
+}
+
+/// Logs the skipped files that are not among the `logged` ones, and updates that list.
+fn log_skipped(files: &Files, logged: &mut Vec<PathBuf>) {
+    for file in files.skipped.iter().filter(|file| !logged.contains(file)) {
+        tracing::warn!(?file, "name does not end in .yaml or .yml; skipping the file");
+    }
+    logged.clone_from(&files.skipped);
 }

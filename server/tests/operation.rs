@@ -97,6 +97,26 @@ fn reload_keeps_counts_and_survives_invalid_files() {
     assert_eq!((reloads("loaded"), reloads("rejected")), (Some(1.0), Some(2.0)));
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn reload_waits_while_a_file_still_changes() {
+    let folder = Folder::new();
+    folder.write("a.yaml", yearly(5));
+    let server = Server::start(folder.path(), &[]);
+    // Each read of this file gives another text, which a reload would reject.
+    let changing = folder.path().join("b.yaml");
+    std::os::unix::fs::symlink("/proc/sys/kernel/random/uuid", &changing).unwrap();
+    // Each poll begins by logging the new files that it skips.
+    for marker in ["first.txt", "second.txt", "third.txt"] {
+        folder.write(marker, "");
+        server.wait_for_log(marker, 1);
+    }
+    assert!(!server.log().contains(REJECTED));
+
+    fs::rename(folder.write(".new", yearly(7).replace("domain: d", "domain: e")), changing).unwrap();
+    server.wait_for_log(LOADED, 2);
+}
+
 #[cfg(unix)]
 #[test]
 fn reload_follows_the_symlink_swap_of_kubernetes() {

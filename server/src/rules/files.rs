@@ -27,6 +27,13 @@ pub struct Files {
     entries: usize,
 }
 
+/// Compares only the rule files, so that other files that come and go delay no reload.
+impl PartialEq for Files {
+    fn eq(&self, other: &Self) -> bool {
+        self.contents == other.contents
+    }
+}
+
 impl Files {
     /// Reads files, and the YAML files in and below folders. Follows symbolic links, and skips names that start with a
     /// dot, such as the `..data` of Kubernetes.
