@@ -70,6 +70,45 @@ fn flags_may_come_before_or_after_check() {
 }
 
 #[test]
+fn a_fault_of_the_variables_fails_check_only_after_other_arguments() {
+    let folder = Folder::new();
+    folder.write("a.yaml", yearly(5));
+    folder.write("invalid.yaml", "domain: [");
+    let check = |line: &str, variables: &[(&str, &str)]| {
+        let mut command = program();
+        let output =
+            command.args(line.split(' ')).envs(variables.to_vec()).current_dir(folder.path()).output().unwrap();
+        (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
+    };
+    let interval = ("PEERLIMIT_SNAPSHOT_INTERVAL", "10s");
+    for (variable, cause) in [
+        (interval, "snapshot"),
+        (("PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", "token"), "need --admin"),
+        (("PEERLIMIT_PEERS", "127.0.0.1"), "the port is missing"),
+        (("PEERLIMIT_MAX_MEMORY", "1KiB"), "max_memory"),
+        (("CONFIG_TYPE", "GRPC_XDS_SOTW"), "not supported"),
+        (("PORT", "http"), "--port"),
+        (("PEERLIMIT_SERVER_ADMIN", "on"), "--admin"),
+    ] {
+        let (is_valid, text) = check("check a.yaml", &[variable, ("PEERLIMIT_SERVER_EXACT", "true")]);
+        let lines: Vec<_> = text.lines().collect();
+        assert!(is_valid && lines[0].starts_with("warning: ") && lines[0].contains(cause), "{text}");
+        assert_eq!(lines[1..], ["d user: 5 per year, exact", "valid; domains: 1, rules: 1"]);
+        assert!(!check("check invalid.yaml", &[variable]).0, "{variable:?}");
+        for line in ["--stop-increment check a.yaml", "a.yaml check"] {
+            let (is_valid, text) = check(line, &[variable]);
+            assert!(!is_valid && text.contains(cause), "{line}: {text}");
+        }
+    }
+    for (line, variables) in [("check a.yaml", &[][..]), ("--snapshot counts check a.yaml", &[interval])] {
+        let (is_valid, text) = check(line, variables);
+        assert!(is_valid && !text.contains("warning"), "{line}: {text}");
+    }
+    assert!(!check("check a.yaml", &[("PEERLIMIT_SERVER_EXACT", "maybe")]).0, "the meaning of the files is unknown");
+    assert!(!check("check --exakt a.yaml", &[("PORT", "http")]).0);
+}
+
+#[test]
 fn help_begins_with_the_ports_and_the_cluster() {
     for flag in ["-h", "--help"] {
         let help = String::from_utf8(program().arg(flag).output().unwrap().stdout).unwrap();
