@@ -288,6 +288,44 @@ fn an_item_that_hides_a_nested_limit_gets_a_warning() {
 }
 
 #[test]
+fn blocked_ranges_hide_no_true_warning() {
+    let [limit, block] = [1, 0].map(|count| format!("rate_limit: {{unit: day, requests_per_unit: {count}}}"));
+    let login = format!("descriptors: [{{key: path, value: /login, {limit}}}]");
+    let with_ranges = |general: &str, ranges: u8, fields: &str| {
+        let ranges: String = (0..ranges).map(|n| format!("- {{key: ip, value: 10.{n}.0.0/16, {fields}}}\n")).collect();
+        warnings(&format!("- {{key: ip, {general}}}\n{ranges}- {{key: ip, value: 192.0.2.1, {limit}}}"))
+    };
+    let general = format!("{limit}, {login}");
+    let found = with_ranges(&general, 150, &block);
+    assert!(matches!(&found[..], [only] if only.contains("192.0.2.1")), "{found:?}");
+    // These modes may admit a request that is over the limit.
+    for mode in ["shadow_mode", "quota_mode"] {
+        let found = with_ranges(&general, 1, &format!("{mode}: true, {block}"));
+        assert!(matches!(&found[..], [first, _] if first.contains(r#""ip,path=/login" does not apply"#)), "{found:?}");
+    }
+    // The proxy may send only `ip,path`, which these blocks do not refuse.
+    let found = with_ranges(&login, 150, &block);
+    assert!(
+        matches!(&found[..], [first, last] if first.contains("10.0.0.0") && last.contains("192.0.2.1")),
+        "{found:?}"
+    );
+
+    let general = format!("descriptors: [{{key: path, {limit}, descriptors: [{{key: method, {limit}}}]}}]");
+    let found = with_ranges(&general, 150, &format!("descriptors: [{{key: path, {block}}}]"));
+    assert!(matches!(&found[..], [only] if only.contains("192.0.2.1")), "{found:?}");
+}
+
+#[test]
+fn a_wildcard_without_quotes_gets_an_error_that_asks_for_them() {
+    for value in ["*GPTBot*", "*.example.com", "*/login", "*", "*Google Bot*", "* Bot"] {
+        assert_rejected(with_items(&format!("- key: k\n  value: {value}\n")), "begins with `*`, put it in quotes");
+        assert!(load(with_items(&format!("- key: k\n  value: \"{value}\"\n"))).is_ok(), "{value}");
+    }
+    assert_rejected(with_items("- key: k\n  rate_limit: *misspelt\n"), "unknown anchor");
+    assert!(!load("domain: [").unwrap_err().contains("quotes"));
+}
+
+#[test]
 fn probable_mistakes_get_a_warning() {
     let base = "- {key: a, rate_limit: &base {name: a, unit: day, requests_per_unit: 5}}";
     for (item, expected) in [
@@ -300,6 +338,8 @@ fn probable_mistakes_get_a_warning() {
         ("{key: b, value: 10.0.0.0/255.0.0.0}", Some("not a valid range")),
         ("{key: b, value: 10.0.0.1-10.0.0.9}", Some("not a valid range")),
         ("{key: b, value: 10.0.0.1/login}", None),
+        ("{key: b, value: 10.0.0.1|10.1.0.0/16}", Some("not a valid range")),
+        ("{key: b, value: 10.0.0.1|443}", None),
         ("{key: b, value: '10.0.0.0/8, 192.168.0.0/16'}", Some("not a valid range")),
         ("{key: remote_address, value: 10.0.0/8}", Some("not a valid range")),
         ("{key: masked_remote_address, value: '[2001:db8::]/32'}", Some("not a valid range")),
@@ -334,6 +374,44 @@ fn placeholder_of_a_route_gets_a_warning_with_the_wildcard() {
     ]) {
         let found = warnings_of_value("path", value);
         assert!(matches!(&found[..], [only] if only.contains(&format!("write {wildcard:?}"))), "{value}: {found:?}");
+    }
+}
+
+#[test]
+fn alternatives_get_a_warning_without_a_wildcard() {
+    let lists =
+        ["/login|/signup", "/a, /b", "/a,/b", "/a /b", "/a/*,/b/*", "^/a$|^/b$", "*.css|*.js", "POST /a|PUT /b"];
+    let groups =
+        ["/{login,signup}", "/*.{css,js}", "*.{css,js}", "/v{1,2}/{id}", "^/(a|b)$", "/{kind:a|b}", "GET /{a,b}"];
+    let methods = ["POST|PUT", "POST,PUT", "POST, PUT", "POST PUT", "post|put", "(POST|PUT)"];
+    let with_any_key = [&lists[..], &groups, &methods].concat().into_iter().map(|value| ("k", value));
+    for (key, value) in with_any_key.chain([
+        ("method", "PURGE|BAN"),
+        ("host", "a.example b.example"),
+        ("host", "a.example|b.example"),
+        ("User-Agent", "*GPTBot|ClaudeBot*"),
+    ]) {
+        let found = warnings_of_value(key, value);
+        assert!(matches!(&found[..], [only] if only.contains("cannot list alternatives")), "{value}: {found:?}");
+        assert!(!found[0].contains(value) && !found[0].contains('*'), "{found:?}");
+    }
+}
+
+#[test]
+fn ids_and_sizes_are_no_alternatives() {
+    let ids =
+        ["outbound|*|*", "*|*|*", "*|8080|*", "auth0|7", "acme|/orders", "GET|/orders", "/users/auth0|7", "POST /a"];
+    let others = ["/iiif/*/full/200,/0/default.jpg", "/map/1,2", "/my files", r#"{"a":1,"b":2}"#, "*Mozilla* *Bot*"];
+    for value in ids.into_iter().chain(others) {
+        for key in ["k", "path"] {
+            assert_eq!(warnings_of_value(key, value), [""; 0], "{value}");
+        }
+    }
+    assert_eq!(warnings_of_value("user-agent", "*(KHTML, like Gecko)*"), [""; 0]);
+    assert_eq!(warnings_of_value("generic_key", "/{login,signup}"), [""; 0]);
+    for route in ["/orders/[0-9]{1,8}", r"/orders/\d{2,}", "/orders/{id:[0-9]{1,8}}"] {
+        let found = warnings_of_value("path", route);
+        assert!(matches!(&found[..], [only] if only.contains(r#"write "/orders/*""#)), "{route}: {found:?}");
     }
 }
 

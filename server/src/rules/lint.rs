@@ -1,6 +1,9 @@
 //! Warnings about valid rules that probably do not mean what their author intends.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{HashMap, HashSet},
+    ptr,
+};
 
 use crate::{
     abbreviated,
@@ -45,20 +48,27 @@ impl Lint<'_> {
             items.extend(values.items().map(|(value, node)| (key, value, node, can_hide.then_some(values))));
         }
         items.sort_unstable_by_key(|(key, value, node, _)| (&node.place, *key, *value));
+        // The general items for which a block has caused a warning. A list of blocks must not crowd out other warnings.
+        let mut warned_of_block = HashSet::new();
         for (key, value, node, siblings) in items {
             if self.warnings.len() >= MAX_MESSAGES {
                 return;
             }
             let label = value.map_or_else(|| key.to_vec(), |value| [key, &b"="[..], value].concat());
             let path = abbreviated(&format!("{parents}{}", String::from_utf8_lossy(&label)), MAX_PATH);
+            let general = siblings.zip(value).and_then(|(siblings, value)| siblings.without(value, node));
+            let lost = general.and_then(|general| {
+                let lost = self.hidden_rule(general, node)?;
+                let is_repeated = self.is_block(node) && !warned_of_block.insert(ptr::from_ref(general));
+                (!is_repeated).then_some(lost)
+            });
             let mut warn = |cause: String| self.warnings.push(format!("{}: rule {path:?}: {cause}", node.place));
             for rule in &node.rules {
                 if let Some(name) = rule.replaces.iter().find(|name| !self.names.contains(&(&rule.domain, name))) {
                     warn(format!("`replaces` has {}, but no rule of the domain has that `name`", quoted(name)));
                 }
             }
-            let general = siblings.zip(value).and_then(|(siblings, value)| siblings.without(value, node));
-            if let Some(lost) = general.and_then(|general| hidden_rule(general, node)) {
+            if let Some(lost) = lost {
                 warn(format!(
                     "the limit of {:?} does not apply to this value; repeat it in this item, or set `unlimited` there",
                     lost.path
@@ -71,6 +81,34 @@ impl Lint<'_> {
             }
             self.level(&node.next, &(path + ","));
         }
+    }
+
+    /// Returns the first limit of a general item that has no counterpart in a more specific one.
+    fn hidden_rule<'a>(&self, general: &'a Node, specific: &Node) -> Option<&'a Rule> {
+        // An item with nothing but a value is the usual way to exempt it.
+        let is_only_nested = specific.rules.is_empty() && !specific.next.0.is_empty();
+        general.longest_limit().filter(|_| is_only_nested).or_else(|| self.lacking(general, Some(specific)))
+    }
+
+    /// Returns the first limit below `general` for which `specific` has no item.
+    fn lacking<'a>(&self, general: &'a Node, specific: Option<&Node>) -> Option<&'a Rule> {
+        // A block needs no nested limits if each request has a descriptor that ends at the block. Only a rule of the
+        // general item shows that the proxy sends that descriptor.
+        if !general.rules.is_empty() && specific.is_some_and(|item| self.is_block(item)) {
+            return None;
+        }
+        let items = general.next.0.iter().flat_map(|(key, values)| values.items().map(move |item| (key, item)));
+        let lost = items.filter_map(|(key, (value, node))| {
+            let own = specific.and_then(|item| counterpart(item.next.0.get(key)?, value));
+            node.longest_limit().filter(|_| own.is_none()).or_else(|| self.lacking(node, own))
+        });
+        lost.min_by_key(|rule| rule.index)
+    }
+
+    /// Returns whether an item refuses each request whose descriptor ends there.
+    fn is_block(&self, item: &Node) -> bool {
+        let mut enforced = item.rules.iter().filter(|rule| !rule.is_shadow && !rule.is_quota);
+        enforced.any(|rule| rule.limit.is_some_and(|at| self.limits[at].count == 0))
     }
 
     /// Warns if a specific item, or an item nested in it, drops a limit from the list of its general counterpart.
@@ -136,21 +174,4 @@ fn length(limit: Limit) -> u64 {
 /// Returns the item that takes the requests of another level's item with this value.
 fn counterpart<'a>(values: &'a Values, value: Option<&[u8]>) -> Option<&'a Node> {
     value.map_or(values.any.as_ref(), |value| values.find(value)).map(|node| &**node)
-}
-
-/// Returns the first limit of a general item that has no counterpart in a more specific one.
-fn hidden_rule<'a>(general: &'a Node, specific: &Node) -> Option<&'a Rule> {
-    // An item with nothing but a value is the usual way to exempt it.
-    let is_only_nested = specific.rules.is_empty() && !specific.next.0.is_empty();
-    general.longest_limit().filter(|_| is_only_nested).or_else(|| lacking(&general.next, Some(&specific.next)))
-}
-
-/// Returns the first limit in or below `general` for which `specific` has no item.
-fn lacking<'a>(general: &'a Level, specific: Option<&Level>) -> Option<&'a Rule> {
-    let items = general.0.iter().flat_map(|(key, values)| values.items().map(move |item| (key, item)));
-    let lost = items.filter_map(|(key, (value, node))| {
-        let own = specific.and_then(|level| counterpart(level.0.get(key)?, value));
-        node.longest_limit().filter(|_| own.is_none()).or_else(|| lacking(&node.next, own.map(|own| &own.next)))
-    });
-    lost.min_by_key(|rule| rule.index)
 }

@@ -3,6 +3,7 @@
 //! `files` reads the files, `yaml` turns each into a tree of text, and `parse` turns the trees into a [`RuleSet`].
 //! `lists` checks the items with several limits, `lint` adds warnings, and `explain` says why a descriptor has its rule.
 
+mod alternatives;
 mod explain;
 mod fields;
 mod files;
@@ -288,7 +289,8 @@ impl Level {
         self.0.is_empty()
     }
 
-    fn step(&self, entry: &Entry) -> Option<&Node> {
+    /// Returns the most specific item for an entry.
+    pub(crate) fn step(&self, entry: &Entry) -> Option<&Node> {
         self.0.get(&entry.key[..])?.find(&entry.value).map(|node| &**node)
     }
 }

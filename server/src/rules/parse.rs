@@ -18,6 +18,7 @@ use crate::{
 
 use super::{
     Dialect, Exactness, Level, LoadError, MAX_MESSAGES, MAX_PATH, MAX_PLANS, Node, Place, Rule, RuleSet, Values,
+    alternatives::has_alternatives,
     fields::{FILE_FIELDS, Fields, ITEM_FIELDS, LIMIT_FIELDS},
     lint,
     lists::{self, List},
@@ -229,7 +230,12 @@ impl Parser {
         node: Arc<Node>,
         values: &mut Values,
     ) -> Result<(), Fault> {
-        if let Some(wildcard) = value.and_then(|value| intended_wildcard(key, value)) {
+        // A wildcard in place of alternatives would limit far more values.
+        if value.is_some_and(|value| has_alternatives(key, value)) {
+            let cause = "`value` cannot list alternatives; write an item for each, or for one count let the proxy name \
+                         a zone";
+            self.warn_without_values(fields.fault("value", cause));
+        } else if let Some(wildcard) = value.and_then(|value| intended_wildcard(key, value)) {
             let remedy = format!("write {}, with `share_threshold: true` for one count", quoted(&wildcard));
             self.warn(fields.fault("value", format!("only `*` stands for other text in `value`; {remedy}")));
         }
@@ -434,6 +440,7 @@ fn means_addresses(key: &str, value: &str) -> bool {
     let mut parts = value.split(['/', '-', ',', ' ']).filter(|part| !part.is_empty());
     let is_range =
         parts.next().is_some_and(is_address) && parts.next().is_none_or(|it| is_number(it) || is_address(it));
+    let is_list = value.contains('|') && value.split('|').all(|part| parse_range(part.trim().as_bytes()).is_some());
     // `-` stands for a missing header field.
-    is_range || (key.ends_with("remote_address") && value != "-")
+    is_range || is_list || (key.ends_with("remote_address") && value != "-")
 }

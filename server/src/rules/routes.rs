@@ -1,7 +1,7 @@
 //! Recognises a value that is written like the route of a web framework, or like a regular expression.
 
 /// Envoy and mappings send constants under these keys, and a constant may well be the pattern of a route.
-const KEYS_OF_CONSTANTS: [&str; 2] = ["generic_key", "header_match"];
+pub(super) const KEYS_OF_CONSTANTS: [&str; 2] = ["generic_key", "header_match"];
 /// Text that marks a segment of a path as a regular expression. `.*` is absent, because `/index.*` is a good wildcard.
 const REGEX_MARKS: [&str; 7] = ["]+", "]*", "]{", ".+", "(.*", r"\d", r"\w"];
 

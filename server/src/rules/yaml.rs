@@ -103,7 +103,12 @@ impl Tree<'_> {
     fn next(&mut self) -> Result<(Event, usize), Fault> {
         match self.parser.next_token() {
             Ok((event, at)) => Ok((event, at.line())),
-            Err(error) => Err(fault(error.marker().line(), format!("invalid YAML: {}", error.info()))),
+            Err(error) => {
+                // YAML takes `*` at the start of a value for an alias.
+                let is_alias = ["unknown anchor", "anchor or alias"].iter().any(|text| error.info().contains(text));
+                let remedy = if is_alias { "; if a wildcard begins with `*`, put it in quotes" } else { "" };
+                Err(fault(error.marker().line(), format!("invalid YAML: {}{remedy}", error.info())))
+            }
         }
     }
 
