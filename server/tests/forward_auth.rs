@@ -2,7 +2,7 @@
 
 use crate::{
     client::{Reply, get, send},
-    support::{Folder, Server, eventually},
+    support::{Folder, Server, avoid_the_end_of, eventually, unix_time},
 };
 
 const RULES: &str = r#"
@@ -35,7 +35,12 @@ fn all_spellings_of_a_value_share_its_count() {
         ("path", "x-forwarded-uri", &["/a/b%3F"]),
         ("path", "x-forwarded-uri", &["/%ff%00%0d%0a%", "/%FF%00%0D%0A%25"]),
         ("host", "x-forwarded-host", &["example.com", "EXAMPLE.com:8000", "example.com.:1"]),
-        ("host", "x-forwarded-host", &["[::1]", "[::1]:80"]),
+        // Caddy routes each of these spellings to its first one.
+        ("host", "x-forwarded-host", &["a.test", "[a.test]:80", "[a.test]", "a.test]", "[a.test"]),
+        ("host", "x-forwarded-host", &["ski.test", "\u{17f}\u{212a}i.test"]),
+        ("host", "x-forwarded-host", &["[::1]", "[::1]:80", "::1"]),
+        ("host", "x-forwarded-host", &["[fe80::1%25a]", "[FE80::1%25a]:80"]),
+        ("host", "x-forwarded-host", &["[fe80::2%25a]"]),
         ("host", "x-forwarded-host", &["[::2]"]),
         ("method", "x-forwarded-method", &["GET", "get", "HEAD"]),
         ("method", "x-forwarded-method", &["POST"]),
@@ -300,5 +305,31 @@ fn a_number_that_is_probably_meant_otherwise_causes_a_warning() {
         let lines: Vec<_> = log.lines().filter(|line| line.contains(&format!("\"d/{entry}\""))).collect();
         assert_eq!(lines.len(), usize::from(warning.is_some()), "{entry}: {log}");
         assert!(warning.is_none_or(|warning| lines[0].contains(warning)), "{entry}: {log}");
+    }
+}
+
+#[test]
+fn only_a_host_that_no_request_has_is_logged() {
+    let folder = Folder::new();
+    let hosts = ["[example.com]", "example.com", "*.example.com", "[::1]", "[2001:db8:*]", "[*]"];
+    let items = hosts.map(|host| format!("- {{key: host, value: '{host}', rate_limit: {{unlimited: true}}}}\n"));
+    let server = Server::start(&folder.write("a.yaml", format!("domain: web\ndescriptors:\n{}", items.concat())), &[]);
+    assert_eq!(ask(&server, "/forward_auth/web/host", &["x-forwarded-host: a"]).status, 200);
+    server.wait_for_log(r#"value="[example.com]" others=0"#, 1);
+}
+
+#[test]
+fn each_admission_names_the_end_of_its_window() {
+    const DAY: u64 = 86_400;
+    avoid_the_end_of(DAY);
+    let folder = Folder::new();
+    let rules = "domain: web\ndescriptors: [{key: k, rate_limit: {unit: day, requests_per_unit: 1000}}]";
+    let server = Server::start(&folder.write("a.yaml", rules), &[]);
+    let left = || DAY - unix_time().as_secs() % DAY;
+    for _ in 0..3 {
+        let latest = left();
+        let reply = ask(&server, "/forward_auth/web/k=value:a", &[]);
+        let (_, seconds) = reply.field("ratelimit").unwrap().rsplit_once(";t=").unwrap();
+        assert!((left() - 1..=latest + 1).contains(&seconds.parse().unwrap()), "{latest} s are left: {reply:?}");
     }
 }

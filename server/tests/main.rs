@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
 
 mod bans;
+mod bearer_tokens;
 mod bursts;
 mod client;
 #[cfg(target_os = "linux")]
@@ -54,3 +55,4 @@ mod tls;
 mod top;
 mod undecided;
 mod windows;
+mod zones;

@@ -15,6 +15,8 @@ const MAX_DESCRIPTORS: usize = 16;
 const MAX_ENTRIES: usize = 8;
 /// The lengths of an IPv6 prefix. A smaller number is probably meant as a number of proxies.
 const PREFIXES: RangeInclusive<u8> = 16..=128;
+/// The default key of `value:`. Envoy uses the same key for constants.
+pub(super) const CONSTANT_KEY: &str = "generic_key";
 
 /// A domain, and the recipe for each descriptor: `web/remote_address/user=header:x-user,path`.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,6 +45,7 @@ pub(super) enum Source {
     Method,
     Host,
     Path,
+    BearerToken,
     Header(HeaderName),
     Query(String),
     Value(Bytes),
@@ -58,8 +61,8 @@ pub(super) enum MappingError {
     Entries(usize),
     #[error(
         "invalid entry {0:?}; expected remote_address, remote_address:PROXIES, masked_remote_address:BITS, \
-         masked_remote_address:BITS:PROXIES, method, host, path, header:NAME, query:NAME or value:TEXT, optionally \
-         after KEY=; BITS must be from {least} to {most}",
+         masked_remote_address:BITS:PROXIES, method, host, path, bearer_token, header:NAME, query:NAME or value:TEXT, \
+         optionally after KEY=; BITS must be from {least} to {most}",
         least = PREFIXES.start(),
         most = PREFIXES.end()
     )]
@@ -102,10 +105,10 @@ fn parse_part(text: &str) -> Option<Part> {
         ("method", None) => (kind, Source::Method),
         ("host", None) => (kind, Source::Host),
         ("path", None) => (kind, Source::Path),
+        ("bearer_token", None) => (kind, Source::BearerToken),
         ("header", Some(name)) => (name, Source::Header(name.parse().ok()?)),
         ("query", Some(name)) => (name, Source::Query(name.into())),
-        // Envoy uses the same key for constants.
-        ("value", Some(value)) => ("generic_key", Source::Value(value.to_owned().into())),
+        ("value", Some(value)) => (CONSTANT_KEY, Source::Value(value.to_owned().into())),
         _ => return None,
     };
     let key = key.unwrap_or_else(|| default_key.into());

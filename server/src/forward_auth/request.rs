@@ -31,6 +31,8 @@ const ABSENT: Bytes = Bytes::from_static(b"-");
 
 /// The bits of an IPv6 address that stand for one client, unless a mapping chooses them.
 const DEFAULT_PREFIX: u8 = 64;
+/// The letters outside ASCII that Caddy and Traefik match as another case of an ASCII letter: `İ`, `ſ` and the Kelvin sign.
+const FOREIGN_CASES: [(char, &str); 3] = [('\u{130}', "i"), ('\u{17f}', "s"), ('\u{212a}', "k")];
 /// The content type of gRPC.
 pub(super) const GRPC: &str = "application/grpc";
 
@@ -58,6 +60,7 @@ impl Source {
             Self::Method => method(forwarded(&METHOD)?).into(),
             Self::Host => host(forwarded(&HOST)?).into(),
             Self::Path => path(forwarded(&URI)?).ok_or(ValueError::AmbiguousPath)?.into(),
+            Self::BearerToken => field(head, &AUTHORIZATION)?.and_then(token).map_or(ABSENT, Bytes::copy_from_slice),
             Self::Header(name) => field(head, name)?.map_or(ABSENT, Bytes::copy_from_slice),
             Self::Query(name) => parameter(forwarded(&URI)?, name)?,
             Self::Value(value) => value.clone(),
@@ -68,6 +71,8 @@ impl Source {
     pub(super) fn can_match(&self, value: &[u8]) -> bool {
         match self {
             Self::Method => method(value) == value,
+            // The wildcard may stand for the colons of an IPv6 address.
+            Self::Host if value.starts_with(b"[") && value.contains(&b'*') => value.to_ascii_lowercase() == value,
             Self::Host => host(value) == value,
             Self::Path if value.starts_with(b"*") => self.can_match(&[b"/", value].concat()),
             Self::Path => path(value).is_some_and(|path| path == value),
@@ -167,12 +172,36 @@ fn method(method: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a host in lower case, without its port and a final dot.
+///
+/// Only an IPv6 address has brackets, because Caddy and Traefik route `[example.com]:80` to `example.com`.
 fn host(authority: &[u8]) -> Vec<u8> {
-    let host = match authority.iter().position(|byte| *byte == b']') {
-        Some(end) => &authority[..=end],
-        None => before(authority, b":"),
+    let enclosed = authority.strip_prefix(b"[");
+    let name = before(enclosed.unwrap_or(authority), b"]");
+    let is_ipv6 = match enclosed {
+        // The address may name an interface, as in `[fe80::1%25eth0]`.
+        Some(_) => name.contains(&b':'),
+        None => str::from_utf8(name).is_ok_and(|name| name.parse::<Ipv6Addr>().is_ok()),
     };
-    host.strip_suffix(b".").unwrap_or(host).to_ascii_lowercase()
+    if is_ipv6 {
+        return [b"[", name, b"]"].concat().to_ascii_lowercase();
+    }
+    let name = before(name, b":");
+    let name = name.strip_suffix(b".").unwrap_or(name).to_ascii_lowercase();
+    match str::from_utf8(&name) {
+        // Only a request with an absolute target can have such a host.
+        Ok(text) if !text.is_ascii() => {
+            FOREIGN_CASES.iter().fold(text.to_owned(), |text, (foreign, ascii)| text.replace(*foreign, ascii)).into()
+        }
+        _ => name,
+    }
+}
+
+/// Returns the token in `Bearer TOKEN`. The library's `key::bearer_token` reads the same token, but gives only its hash.
+fn token(credentials: &[u8]) -> Option<&[u8]> {
+    const SCHEME: &[u8] = b"bearer ";
+    let (scheme, token) = credentials.split_at_checked(SCHEME.len())?;
+    let token = token.trim_ascii();
+    (scheme.eq_ignore_ascii_case(SCHEME) && !token.is_empty()).then_some(token)
 }
 
 /// Returns the decoded path of a URI in lower case, without empty segments, `.` and the parameters after a `;`.

@@ -1,0 +1,100 @@
+//! The entry `bearer_token` of mappings.
+
+use axum::http::Request;
+use peerlimit::http::{
+    RequestHead,
+    key::{self, KeyExtractor as _, KeyWriter},
+};
+
+use crate::{
+    client::get,
+    support::{Folder, Server},
+};
+
+const RULES: &str = "
+domain: d
+descriptors:
+  - { key: bearer_token, rate_limit: { unit: year, requests_per_unit: 2 } }
+  - { key: bearer_token, value: blocked, rate_limit: { unit: year, requests_per_unit: 0 } }
+  - { key: authorization, rate_limit: { unit: year, requests_per_unit: 2 } }
+";
+
+fn start(args: &[&str]) -> (Server, Folder) {
+    let folder = Folder::new();
+    (Server::start(&folder.write("rules.yaml", RULES), &[&["--admin=:0"], args].concat()), folder)
+}
+
+fn status(server: &Server, mapping: &str, fields: &[&str]) -> u16 {
+    get(server.address("http"), &format!("/forward_auth/d/{mapping}"), fields).status
+}
+
+fn with_credentials(server: &Server, mapping: &str, credentials: &str) -> u16 {
+    status(server, mapping, &[&format!("authorization: {credentials}")])
+}
+
+#[test]
+fn all_spellings_of_a_token_share_its_count_its_block_and_its_ban() {
+    let (server, _folder) = start(&[]);
+    let statuses = |token: &str| {
+        ["Bearer ", "bearer ", "BEARER   ", "Bearer \t"]
+            .map(|scheme| with_credentials(&server, "bearer_token", &format!("{scheme}{token}")))
+    };
+    server.command(&["ban", "d", "bearer_token=banned", "--duration=1h"]);
+    assert_eq!(["s3cret", "S3cret"].map(statuses), [[200, 200, 429, 429]; 2]);
+    assert_eq!(["blocked", "banned"].map(statuses), [[429; 4]; 2]);
+    assert_eq!(status(&server, "bearer_token", &["authorization: Bearer a", "authorization: Bearer b"]), 400);
+    assert!(!server.log().contains("s3cret"));
+}
+
+#[test]
+fn the_server_and_the_library_read_the_same_token() {
+    let (server, _folder) = start(&[]);
+    for (credentials, token) in [
+        ("Bearer a", Some("a")),
+        ("bEaReR   a", Some("a")),
+        ("Bearer a b", Some("a b")),
+        ("Bearer Bearer a", Some("Bearer a")),
+        ("Bearer\ta", None),
+        ("Bearer ", None),
+        ("Bearers a", None),
+        ("Basic YTpi", None),
+        ("a", None),
+        ("", None),
+    ] {
+        let request = Request::builder().header("authorization", credentials).body(()).unwrap();
+        let mut written = KeyWriter::new();
+        let found = key::bearer_token().extract(&RequestHead::of(&request), &mut written);
+        assert_eq!(found.ok().map(|()| written.as_bytes().to_vec()), token.map(key::of::bearer_token), "{credentials}");
+
+        assert_eq!(with_credentials(&server, "bearer_token", credentials), 200, "{credentials}");
+        let reset = server.command(&["reset", "d", &format!("bearer_token={}", token.unwrap_or("-")), "--json"]);
+        assert!(reset.contains(r#""used_before_reset":1"#), "{credentials}: {reset}");
+    }
+}
+
+#[test]
+fn requests_without_a_token_share_a_count_unless_they_are_exempt_preflights() {
+    let preflight = ["x-forwarded-method: OPTIONS", "origin: https://a.test", "access-control-request-method: PUT"];
+    let statuses = |server: &Server, fields: &[&str]| [(); 3].map(|()| status(server, "bearer_token", fields));
+    assert_eq!(statuses(&start(&[]).0, &preflight), [200, 200, 429]);
+
+    let (server, _folder) = start(&["--exempt-preflights"]);
+    assert_eq!(statuses(&server, &preflight), [200; 3]);
+    assert_eq!(statuses(&server, &[]), [200, 200, 429]);
+    assert_eq!(statuses(&server, &[&preflight[..], &["authorization: Bearer a"]].concat()), [200, 200, 429]);
+}
+
+#[test]
+fn the_whole_field_keeps_its_counts_and_gets_one_warning() {
+    let (server, _folder) = start(&[]);
+    for credentials in ["Bearer a", "Bearer a", "bearer a"] {
+        assert_eq!(with_credentials(&server, "header:authorization/other=header:Authorization", credentials), 200);
+    }
+    assert!(server.command(&["usage", "d", "authorization=Bearer a"]).contains(" 2 of 2\n"));
+    // The warning about the last mapping marks the end of the log.
+    for mapping in ["bearer_token", "authorization=header:x-key", "last=value:a"] {
+        assert_eq!(status(&server, mapping, &[]), 200);
+    }
+    server.wait_for_log("d/last=value:a", 1);
+    assert_eq!(server.log().matches("use bearer_token").count(), 1);
+}
