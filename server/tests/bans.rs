@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::{
     client::{Reply, get, send},
-    support::{Folder, Server, eventually, http},
+    support::{Folder, Server, eventually, http, yearly},
 };
 
 const RULES: &str = "
@@ -199,4 +199,16 @@ fn a_ban_of_an_ipv6_network_names_the_mask_that_it_needs() {
         let named = text.split_once("mask has ").and_then(|(_, rest)| Some(rest.split_once(" bits")?.0));
         assert_eq!((named, text.starts_with("banned for")), (bits, bits.is_none()), "{value}: {text}");
     }
+}
+
+#[test]
+fn a_banned_client_gets_its_refund() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("rules.yaml", yearly(10)), &ADMIN);
+    assert_eq!(server.ask("user", "ann", 7), (200, 3));
+    server.command(&["ban", "d", "user=ann", "--duration=1h"]);
+    let refund = json!({ "entries": [{ "key": "user", "value": "ann" }], "hitsAddend": 5, "isNegativeHits": true });
+    assert_eq!(server.post("/json", &json!({ "domain": "d", "descriptors": [refund] }).to_string()).0, 200);
+    assert_eq!(server.admin("/counts/d/user=ann")["usage"]["used"], 2);
+    assert_eq!(server.ask("user", "ann", 1).0, 429, "the ban stays");
 }

@@ -459,3 +459,23 @@ fn a_stop_answers_a_new_connection_and_waits_for_no_silent_one() {
     server.signal("TERM");
     assert!(server.wait_for_exit().success() && !server.log().contains("connections are still open"));
 }
+
+#[test]
+#[ignore = "needs openssl"]
+fn no_session_is_resumed() {
+    let files = Files::new();
+    let server = files.start("--http-tls-cert=server --http-tls-key=server.key");
+    let request = files.0.write("request", "GET /live HTTP/1.0\r\n\r\n");
+    for (option, version) in [("-tls1_2", "TLSv1.2"), ("-tls1_3", "TLSv1.3")] {
+        let session = files.0.path().join(version);
+        for _ in 0..2 {
+            let mut client = Command::new("openssl");
+            // TLS 1.3 sends a session only after the handshake, so the client waits for the response.
+            client.args(["s_client", option, "-ign_eof", "-connect", &server.address("http").to_string()]);
+            client.arg(if session.exists() { "-sess_in" } else { "-sess_out" }).arg(&session);
+            let output = client.stdin(fs::File::open(&request).unwrap()).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout);
+            assert!(text.contains(&format!("New, {version}")) && text.contains("200 OK"), "{text}");
+        }
+    }
+}
