@@ -42,10 +42,14 @@ impl Reply {
 
 /// Sends one request. If the body is not empty, `fields` must state its length or encoding.
 pub(crate) fn send(address: SocketAddr, method: &str, target: &str, fields: &[&str], body: &str) -> Reply {
+    let fields: String = fields.iter().map(|field| format!("{field}\r\n")).collect();
+    exchange(address, &format!("{method} {target} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{fields}\r\n{body}"))
+}
+
+/// Sends a whole request, which must close the connection.
+pub(crate) fn exchange(address: SocketAddr, request: &str) -> Reply {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    let fields: String = fields.iter().map(|field| format!("{field}\r\n")).collect();
-    let request = format!("{method} {target} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{fields}\r\n{body}");
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = Vec::new();
     stream.read_to_end(&mut response).unwrap();

@@ -17,10 +17,12 @@ mod outages;
 mod programs;
 mod recipes;
 mod recorder;
+mod spellings;
 mod streams;
 mod traefik;
 mod users;
 mod whole_sites;
+mod zones;
 
 use crate::{
     curl::curl,

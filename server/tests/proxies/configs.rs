@@ -119,7 +119,7 @@ fn the_printed_rules_cause_no_warning() {
     for (title, content) in blocks().filter(|(title, _)| title.ends_with("rules.yaml") || title.ends_with("rule.yaml"))
     {
         let text = match title {
-            "assets-rule.yaml" => above(printed("rules.yaml"), "- key: path", content),
+            "assets-rule.yaml" | "zone-rule.yaml" => above(printed("rules.yaml"), "- key: path", content),
             _ if content.starts_with("domain:") => content.to_owned(),
             _ => format!("domain: web\ndescriptors:\n{content}"),
         };
