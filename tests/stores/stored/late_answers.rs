@@ -95,3 +95,23 @@ async fn request_that_no_pending_refund_makes_room_for_is_over_quota() {
         assert_eq!(behind.unwrap().reason(), Some(Reason::OverQuota), "{quota}");
     }
 }
+
+#[tokio::test]
+async fn late_refusal_refunds_nothing() {
+    for quota in QUOTAS {
+        let (server, network, redis) = behind_a_network();
+        let (handle, direct) = (strict(&redis, quota), strict(&support::redis_at(&server), quota));
+        assert!(handle.check_n("ann", 1_000).await.unwrap().allowed);
+        assert!(direct.check_n("ann", 9_000).await.unwrap().allowed);
+        let mut raw = support::Raw::connect(&server).await;
+        let (idle_tasks, calls) = (tasks(), raw.calls("evalsha").await);
+        network.hold_answers();
+        let request = tokio::spawn(handle.decide(b"ann", 5_000));
+        support::eventually("the refusal", async || raw.calls("evalsha").await > calls).await;
+        skip(Duration::from_secs(21)).await;
+        request.await.unwrap().unwrap_err();
+        network.release_answers();
+        support::eventually("the end of the call", async || tasks() <= idle_tasks).await;
+        assert_eq!(used(&direct, "ann").await, 10_000, "{quota}");
+    }
+}
