@@ -95,6 +95,12 @@ impl<'a> Wait<'a> {
                 Some(Ok(answer)) => {
                     link.answered(number);
                     link.circuit.answered(router.clock().now().saturating_since(used.since));
+                    // A master that has lost its peers still answers a `PING`.
+                    if let Routes::Cluster(cluster) = &router.routes
+                        && self.request.key.is_some()
+                    {
+                        cluster.served();
+                    }
                     return Ok(answer);
                 }
                 Some(Err(error)) => error,

@@ -171,6 +171,15 @@ impl Member {
         eventually("the links of the replica", is_linked).await;
     }
 
+    /// Lets this server announce a port to clients, and waits until all `members` list that port.
+    pub async fn announce(&self, port: u16, members: &[Self]) {
+        self.run(&format!("CONFIG SET cluster-announce-port {port}")).await;
+        let address = format!(":{port}@");
+        for member in members {
+            eventually("the announced port", async || member.has("CLUSTER NODES", &address).await).await;
+        }
+    }
+
     /// Lets this replica replace its master. `how` is an option of `CLUSTER FAILOVER`, or empty.
     pub async fn promote(&self, how: &str) {
         self.run(&format!("CLUSTER FAILOVER {how}")).await;

@@ -11,7 +11,10 @@ mod slots;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -33,7 +36,7 @@ pub(super) use slots::slot_of;
 
 use refresh::Refresh;
 use schedule::Schedule;
-use slots::{Address, SlotList};
+use slots::{Address, Change, SlotList};
 
 pub(super) struct Cluster {
     /// The servers of the URLs. Never empty.
@@ -41,6 +44,9 @@ pub(super) struct Cluster {
     settings: LinkSettings,
     map: RwLock<SlotMap>,
     schedule: Mutex<Schedule>,
+    /// The number of successful refreshes since a master last served a key. Unlike a time, it stays low on an idle node.
+    /// It guards no other data, so all accesses are relaxed.
+    refreshes_since_served: AtomicUsize,
     /// Wakes the requests that have no connection, when a refresh ends.
     pub(super) refreshed: Notify,
     /// The breakers for the slots without a known master.
@@ -75,8 +81,16 @@ impl Cluster {
     /// Fails if the settings of `seeds` differ, or if a cluster does not support them.
     pub(super) fn new(seeds: Vec<Client>, settings: LinkSettings) -> RedisResult<Self> {
         ClusterClient::new(seeds.iter().map(|seed| seed.get_connection_info().clone()))?;
-        let (map, schedule, refreshed, circuit) = Default::default();
-        Ok(Self { seeds, settings, map, schedule, refreshed, circuit })
+        let (map, schedule, refreshes_since_served, refreshed, circuit) = Default::default();
+        Ok(Self { seeds, settings, map, schedule, refreshes_since_served, refreshed, circuit })
+    }
+
+    /// Records that a master has executed a request for a key.
+    pub(super) fn served(&self) {
+        // The calls of all threads come here, so a write for each call would be contended.
+        if self.refreshes_since_served.load(Relaxed) > 0 {
+            self.refreshes_since_served.store(0, Relaxed);
+        }
     }
 
     /// Returns the master of a slot. Without a slot, returns any master.
@@ -158,8 +172,9 @@ impl Cluster {
         self.schedule.lock().cause_until(deadline)
     }
 
-    /// Replaces the slots, connects to the new masters, and drops the links to the former ones.
-    fn install(&self, list: SlotList) {
+    /// Replaces the slots, connects to the new masters, and drops the links to the former ones. Returns how the
+    /// servers have changed.
+    fn install(&self, list: SlotList) -> Change {
         let now = self.settings.clock.now();
         let map = &mut *self.map.write();
         let listed: BTreeSet<_> = list.ranges.iter().map(|(_, master)| master).collect();
@@ -170,7 +185,9 @@ impl Cluster {
                 map.masters.insert(*slots.end(), (*slots.start(), Arc::clone(&entry.link)));
             }
         }
+        let change = map.list.change_to(&list);
         map.list = list;
+        change
     }
 
     fn link_at<'a>(&self, links: &'a mut BTreeMap<Address, LinkEntry>, address: &Address) -> Option<&'a mut LinkEntry> {

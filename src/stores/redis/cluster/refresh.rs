@@ -1,8 +1,11 @@
 //! The task that fetches the slots of a cluster, from any server that answers.
 
-use std::{mem, sync::Arc};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
-use ::redis::{Client, ErrorKind, RedisResult};
+use ::redis::{Client, ConnectionAddr, ErrorKind, RedisResult};
 use tokio::time::timeout;
 
 use crate::stores::redis::{
@@ -16,13 +19,13 @@ use crate::stores::redis::{
 
 use super::{
     Cluster,
-    slots::{Member, SlotList},
+    slots::{Change, Member, SlotList},
 };
 
 /// Maximum number of listed servers that a refresh asks, besides those of the URLs.
 const MAX_ASKED: usize = 16;
-/// One in so many refreshes also checks that the URLs still lead to the same cluster.
-const SEED_TURN: usize = 8;
+/// After so many refreshes in which the cluster has served no key, the list of a seed replaces the present list.
+const MAX_UNSERVED_REFRESHES: usize = 8;
 
 /// A refresh that has begun. Dropping it ends it, so the next caller refreshes if the task's runtime shuts down.
 pub(super) struct Refresh {
@@ -41,39 +44,44 @@ struct Source {
     connection: Option<ServerConnection>,
 }
 
+/// The list of a [`Source`].
+struct Answer {
+    list: SlotList,
+    /// `None` if a listed server has answered.
+    seed: Option<ConnectionAddr>,
+}
+
 impl Refresh {
     pub(super) fn new(cluster: Arc<Cluster>, turn: usize) -> Self {
         Self { cluster, turn, outcome: Err(overdue_attempt()) }
     }
 
     pub(super) async fn run(mut self) {
-        let (cluster, turn) = (Arc::clone(&self.cluster), self.turn);
-        let ask = |source: Source| source.ask(Arc::clone(&cluster.settings.credentials));
-        match timeout(MAX_CONNECT_TIME, first_success(self.sources().into_iter().map(ask))).await {
-            Ok(Ok(list)) => {
-                cluster.install(list);
-                self.outcome = Ok(());
-            }
-            Ok(Err(error)) => return self.outcome = Err(Arc::new(error)),
-            Err(_elapsed) => return,
+        let cluster = Arc::clone(&self.cluster);
+        self.outcome = first_answer(&cluster, self.sources()).await.map(|answer| answer.install(&cluster));
+        if self.outcome.is_err() {
+            return;
         }
+        let unserved = cluster.refreshes_since_served.fetch_add(1, Relaxed).wrapping_add(1);
         drop(self);
 
-        // The remains of a broken cluster may keep answering, while the URLs lead to its replacement. But a seed of the
-        // same cluster may be cut off from the others, so its list is no better than the present one.
-        if turn % SEED_TURN == SEED_TURN - 1
-            && let seed = Source::seed(&cluster.seeds[turn / SEED_TURN % cluster.seeds.len()])
-            && let Ok(Ok(list)) = timeout(MAX_CONNECT_TIME, ask(seed)).await
-            && !list.members.iter().any(|member| cluster.map.read().list.has(member))
-        {
-            cluster.install(list);
+        // A master that has lost its peers keeps answering with its old list, while the URLs lead to these peers, or to
+        // a new cluster. But a seed may be outdated or foreign too, so its list never replaces a list that works.
+        if unserved.is_multiple_of(MAX_UNSERVED_REFRESHES) {
+            match first_answer(&cluster, seeds(&cluster, unserved / MAX_UNSERVED_REFRESHES)).await {
+                Ok(answer) if cluster.refreshes_since_served.load(Relaxed) >= MAX_UNSERVED_REFRESHES => {
+                    answer.install(&cluster);
+                }
+                Ok(_unneeded) => {}
+                Err(error) => tracing::debug!(%error, "no URL leads to a Redis cluster; keeping the listed servers"),
+            }
         }
     }
 
-    /// Returns the open connections, and then all servers to which the refresh can connect.
+    /// Returns the open connections, then the listed servers, and then the seeds. The seeds come last, because their
+    /// names may lead to another cluster by now.
     fn sources(&self) -> Vec<Source> {
-        let mut open = Vec::new();
-        let mut new: Vec<_> = self.cluster.seeds.iter().map(Source::seed).collect();
+        let (mut open, mut new) = (Vec::new(), Vec::new());
         let map = self.cluster.map.read();
         for member in map.list.members.iter().take(MAX_ASKED) {
             let Some(client) = self.cluster.client_at(&member.address) else { continue };
@@ -84,12 +92,27 @@ impl Refresh {
             // The open connection may have died while it was idle.
             new.push(source);
         }
-        // A server that is cut off from the others may answer with an outdated list, so do not always prefer the same.
-        for sources in [&mut open, &mut new] {
-            let first = self.turn % sources.len().max(1);
-            sources.rotate_left(first);
-        }
-        [open, new].concat()
+        [rotated(open, self.turn), rotated(new, self.turn), seeds(&self.cluster, self.turn)].concat()
+    }
+}
+
+fn seeds(cluster: &Cluster, turn: usize) -> Vec<Source> {
+    rotated(cluster.seeds.iter().map(Source::seed).collect(), turn)
+}
+
+/// Puts another source first in each turn, because a server that is cut off from the others has an outdated list.
+fn rotated(mut sources: Vec<Source>, turn: usize) -> Vec<Source> {
+    let first = turn % sources.len().max(1);
+    sources.rotate_left(first);
+    sources
+}
+
+async fn first_answer(cluster: &Cluster, sources: Vec<Source>) -> Result<Answer, Cause> {
+    let ask = |source: Source| source.ask(Arc::clone(&cluster.settings.credentials));
+    match timeout(MAX_CONNECT_TIME, first_success(sources.into_iter().map(ask))).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(error)) => Err(Arc::new(error)),
+        Err(_elapsed) => Err(overdue_attempt()),
     }
 }
 
@@ -106,7 +129,7 @@ impl Source {
         Self { client: client.clone(), member: None, connection: None }
     }
 
-    async fn ask(self, credentials: Arc<Credentials>) -> RedisResult<SlotList> {
+    async fn ask(self, credentials: Arc<Credentials>) -> RedisResult<Answer> {
         let mut connection = match self.connection {
             Some(connection) => connection,
             None => open(&self.client, &credentials).await?,
@@ -116,11 +139,49 @@ impl Source {
         let list = SlotList::parse(&answer, host_of(server).unwrap_or_default());
         let reason = if list.ranges.is_empty() {
             "the server is not a member of the cluster, or lists no master with an address"
-        } else if self.member.is_some_and(|member| !list.has(&member)) {
+        } else if self.member.as_ref().is_some_and(|member| !list.has(member)) {
             "the server is not a member of the cluster"
         } else {
-            return Ok(list);
+            return Ok(Answer { list, seed: self.member.is_none().then(|| server.addr().clone()) });
         };
         Err((ErrorKind::Client, reason, server.addr().to_string()).into())
+    }
+}
+
+impl Answer {
+    fn install(self, cluster: &Cluster) {
+        match (cluster.install(self.list), self.seed) {
+            (Change::Total, Some(seed)) => {
+                tracing::warn!(%seed, "the URL leads to another Redis cluster; switching to that cluster and its counts");
+            }
+            // A healthy cluster can cause this line, if its servers change while its masters are slow.
+            (Change::Partial, Some(seed)) => {
+                tracing::info!(%seed, "the server of a URL lists other servers of the Redis cluster; using its list");
+            }
+            (Change::None, _) | (_, None) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use crate::stores::redis::{cluster::slots::Address, dialer::Dialer, link::LinkSettings};
+
+    use super::*;
+
+    #[test]
+    fn listed_servers_precede_the_seeds_even_without_a_connection() {
+        let seeds = [1, 2].map(|port| Client::open(("127.0.0.1", port)).unwrap()).to_vec();
+        let cluster = Arc::new(Cluster::new(seeds, LinkSettings::new(Dialer::default(), Duration::ZERO)).unwrap());
+        let member = |port| Member { address: Address { host: "127.0.0.1".into(), port }, id: None };
+        cluster.map.write().list.members = [3, 4].map(member).to_vec();
+        for (turn, ports) in [(0, [3, 4, 1, 2]), (1, [4, 3, 2, 1]), (2, [3, 4, 1, 2])] {
+            let sources = Refresh::new(Arc::clone(&cluster), turn).sources();
+            let asked: Vec<_> =
+                sources.iter().map(|source| source.client.get_connection_info().addr().to_string()).collect();
+            assert_eq!(asked, ports.map(|port| format!("127.0.0.1:{port}")), "turn {turn}");
+        }
     }
 }

@@ -31,6 +31,17 @@ pub(super) struct SlotList {
     host: String,
 }
 
+/// How the servers of a new list differ from those of the former list.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// The servers are the same, or there was no list.
+    None,
+    /// Servers have joined, left, or moved to other addresses.
+    Partial,
+    /// The lists have no server in common.
+    Total,
+}
+
 /// Returns the slot of a key, or of its hash tag. No key of this crate has an empty tag, or other braces.
 pub(in crate::stores::redis) fn slot_of(key: &str) -> u16 {
     let tag = key.as_bytes().split(|byte| matches!(byte, b'{' | b'}')).nth(1).unwrap_or(key.as_bytes());
@@ -59,6 +70,16 @@ impl SlotList {
     /// Returns whether the list has this server. A server keeps its id if its address changes.
     pub(super) fn has(&self, server: &Member) -> bool {
         self.members.iter().any(|member| if server.id.is_some() { member.id == server.id } else { member == server })
+    }
+
+    pub(super) fn change_to(&self, new: &Self) -> Change {
+        if self.members.is_empty() || BTreeSet::from_iter(&self.members) == BTreeSet::from_iter(&new.members) {
+            Change::None
+        } else if new.members.iter().any(|member| self.has(member)) {
+            Change::Partial
+        } else {
+            Change::Total
+        }
     }
 
     /// Returns the address that a `MOVED` or an `ASK` names.
@@ -149,6 +170,20 @@ mod tests {
             [(r#"["new", 7, "x"]"#, true), (r#"["a", 1, "y"]"#, false), (r#"["b", 2]"#, true), (r#"["c", 2]"#, false)]
         {
             assert_eq!(known.has(&list(&format!("[[0, 9, {server}]]")).members[0]), expected, "{server}");
+        }
+    }
+
+    #[test]
+    fn change_concerns_the_servers_and_not_their_slots() {
+        let old = list(r#"[[0, 9, ["a", 1, "x"], ["b", 2, "y"]]]"#);
+        assert_eq!(list("[]").change_to(&old), Change::None);
+        for (new, expected) in [
+            (r#"[[0, 4, ["b", 2, "y"]], [5, 9, ["a", 1, "x"]]]"#, Change::None),
+            (r#"[[0, 9, ["b", 2, "y"]]]"#, Change::Partial),
+            (r#"[[0, 9, ["c", 1, "x"], ["d", 2, "y"]]]"#, Change::Partial),
+            (r#"[[0, 9, ["a", 1, "v"], ["b", 2, "w"]]]"#, Change::Total),
+        ] {
+            assert_eq!(old.change_to(&list(new)), expected, "{new}");
         }
     }
 
