@@ -2,7 +2,7 @@
 
 mod seeds;
 
-use std::time::Duration;
+use std::{net::TcpListener, time::Duration};
 
 use peerlimit::{RateLimiter as _, stores::redis::Redis};
 use peerlimit_testkit::log::Log;
@@ -12,7 +12,7 @@ use crate::redis::{
     support::{self, eventually},
 };
 
-use super::{MONTH, admitted, network::Network, strict, used};
+use super::{MONTH, admitted, network::Network, skip, strict, used};
 
 fn connect(url: String) -> Redis {
     support::with_long_timeouts(Redis::cluster([url])).build().unwrap()
@@ -91,4 +91,52 @@ async fn server_of_another_cluster_at_the_address_of_a_master_never_replaces_the
         foreign[1].calls("cluster|slots").await >= 3
     })
     .await;
+}
+
+/// Lets all running attempts to connect time out.
+async fn outlast_the_attempts() {
+    skip(Duration::from_secs(11)).await;
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
+#[tokio::test]
+async fn one_warning_names_a_silent_address_that_the_cluster_announces() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let masters = member::masters(1, &[]).await;
+    let network = behind_a_network(&masters[0], &masters).await;
+    masters[0].run("CONFIG SET requirepass hush").await;
+    network.hold_answers();
+    let handle = strict(&connect(format!("redis://:hush@{}/", masters[0].server.addr())), MONTH);
+    let address = format!("server=127.0.0.1:{}", network.port);
+    let lines = |level| log.text().lines().filter(|line| line.contains(level) && line.contains(&address)).count();
+
+    let waiting = tokio::spawn(handle.peek(ON_FIRST.as_bytes()));
+    eventually("the warning", async || lines("WARN") > 0).await;
+    waiting.abort();
+    outlast_the_attempts().await;
+    network.release_answers();
+    assert_eq!(admitted(&handle, ON_FIRST, 1).await, 1);
+    assert_eq!((lines("WARN"), lines("INFO")), (1, 1), "{}", log.text());
+    assert!(!log.text().contains("hush"), "{}", log.text());
+}
+
+#[tokio::test]
+async fn silent_attempt_beside_a_connection_causes_no_warning() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let masters = member::masters(1, &[]).await;
+    let network = behind_a_network(&masters[0], &masters).await;
+    let handle = strict(&connect(masters[0].url()), MONTH);
+    assert_eq!(admitted(&handle, ON_FIRST, 1).await, 1);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    network.lead_to(silent.local_addr().unwrap().to_string());
+    let connections = network.connections();
+    masters[0].run(&format!("CLUSTER DELSLOTS {}", masters[0].slot_of(ON_LAST).await)).await;
+    let gets_clusterdown = tokio::spawn(handle.peek(ON_LAST.as_bytes()));
+    eventually("the redial", async || network.connections() > connections).await;
+    gets_clusterdown.abort();
+    outlast_the_attempts().await;
+    assert_eq!(admitted(&handle, ON_FIRST, 1).await, 1);
+    assert!(!log.text().contains("could not connect"), "{}", log.text());
 }
