@@ -25,9 +25,10 @@ use tokio::sync::Notify;
 use crate::{bucket::Timestamp, node::spawn_detached};
 
 use super::{
+    endpoint::Endpoint,
     error::Cause,
     link::{Link, LinkSettings, MAX_CONNECT_TIME, PASSING_FAILURES},
-    servers::{Master, Servers, at_address},
+    servers::{Master, Servers},
     stored::Circuit,
 };
 
@@ -40,7 +41,7 @@ use slots::{Address, Change, SlotList};
 
 pub(super) struct Cluster {
     /// The servers of the URLs. Never empty.
-    seeds: Vec<Client>,
+    seeds: Vec<Endpoint>,
     settings: LinkSettings,
     map: RwLock<SlotMap>,
     schedule: Mutex<Schedule>,
@@ -78,9 +79,10 @@ pub(super) enum NoMaster {
 }
 
 impl Cluster {
-    /// Fails if the settings of `seeds` differ, or if a cluster does not support them.
-    pub(super) fn new(seeds: Vec<Client>, settings: LinkSettings) -> RedisResult<Self> {
-        ClusterClient::new(seeds.iter().map(|seed| seed.get_connection_info().clone()))?;
+    /// Fails if a URL contradicts a setting of the first URL, or if a cluster does not support the settings.
+    pub(super) fn new(urls: &[Client], settings: LinkSettings) -> RedisResult<Self> {
+        ClusterClient::new(urls.iter().map(|url| url.get_connection_info().clone()))?;
+        let seeds = Endpoint::of_urls(urls)?;
         let (map, schedule, refreshes_since_served, refreshed, circuit) = Default::default();
         Ok(Self { seeds, settings, map, schedule, refreshes_since_served, refreshed, circuit })
     }
@@ -192,7 +194,7 @@ impl Cluster {
 
     fn link_at<'a>(&self, links: &'a mut BTreeMap<Address, LinkEntry>, address: &Address) -> Option<&'a mut LinkEntry> {
         if !links.contains_key(address) {
-            let master = Servers::Master(Box::new(Master::new(self.client_at(address)?)));
+            let master = Servers::Master(Box::new(Master::new(self.endpoint_at(address)?)));
             let link = Arc::new(Link::new(master, self.settings.clone()));
             link.connect_in_background();
             links.insert(address.clone(), LinkEntry { link, kept_until: Timestamp::ZERO });
@@ -200,7 +202,7 @@ impl Cluster {
         links.get_mut(address)
     }
 
-    fn client_at(&self, Address { host, port }: &Address) -> Option<Client> {
-        at_address(&self.seeds[0], host.clone(), *port).ok()
+    fn endpoint_at(&self, Address { host, port }: &Address) -> Option<Endpoint> {
+        self.seeds[0].at(host, *port).ok()
     }
 }

@@ -5,13 +5,14 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use ::redis::{Client, ConnectionAddr, ErrorKind, RedisResult};
+use ::redis::{ConnectionAddr, ErrorKind, RedisResult};
 use tokio::time::timeout;
 
 use crate::stores::redis::{
     credentials::Credentials,
     deadline::ServerConnection,
     dialer::host_of,
+    endpoint::Endpoint,
     error::{Cause, overdue_attempt},
     link::MAX_CONNECT_TIME,
     servers::{first_success, open},
@@ -37,7 +38,7 @@ pub(super) struct Refresh {
 /// A server that a refresh asks.
 #[derive(Clone)]
 struct Source {
-    client: Client,
+    endpoint: Endpoint,
     /// A listed server must list itself, because its address may belong to another cluster by now. `None` for a seed.
     member: Option<Member>,
     /// `None` if the refresh has to connect.
@@ -84,8 +85,8 @@ impl Refresh {
         let (mut open, mut new) = (Vec::new(), Vec::new());
         let map = self.cluster.map.read();
         for member in map.list.members.iter().take(MAX_ASKED) {
-            let Some(client) = self.cluster.client_at(&member.address) else { continue };
-            let source = Source { client, member: Some(member.clone()), connection: None };
+            let Some(endpoint) = self.cluster.endpoint_at(&member.address) else { continue };
+            let source = Source { endpoint, member: Some(member.clone()), connection: None };
             if let Some((connection, _)) = map.links.get(&member.address).and_then(|entry| entry.link.current()) {
                 open.push(Source { connection: Some(connection), ..source.clone() });
             }
@@ -125,17 +126,17 @@ impl Drop for Refresh {
 }
 
 impl Source {
-    fn seed(client: &Client) -> Self {
-        Self { client: client.clone(), member: None, connection: None }
+    fn seed(endpoint: &Endpoint) -> Self {
+        Self { endpoint: endpoint.clone(), member: None, connection: None }
     }
 
     async fn ask(self, credentials: Arc<Credentials>) -> RedisResult<Answer> {
         let mut connection = match self.connection {
             Some(connection) => connection,
-            None => open(&self.client, &credentials).await?,
+            None => open(self.endpoint.choose_login(&credentials).await?, &credentials).await?,
         };
         let answer = connection.ask(::redis::cmd("CLUSTER").arg("SLOTS")).await?;
-        let server = self.client.get_connection_info();
+        let server = self.endpoint.server();
         let list = SlotList::parse(&answer, host_of(server).unwrap_or_default());
         let reason = if list.ranges.is_empty() {
             "the server is not a member of the cluster, or lists no master with an address"
@@ -173,14 +174,13 @@ mod tests {
 
     #[test]
     fn listed_servers_precede_the_seeds_even_without_a_connection() {
-        let seeds = [1, 2].map(|port| Client::open(("127.0.0.1", port)).unwrap()).to_vec();
-        let cluster = Arc::new(Cluster::new(seeds, LinkSettings::new(Dialer::default(), Duration::ZERO)).unwrap());
+        let urls = [1, 2].map(|port| ::redis::Client::open(("127.0.0.1", port)).unwrap());
+        let cluster = Arc::new(Cluster::new(&urls, LinkSettings::new(Dialer::default(), Duration::ZERO)).unwrap());
         let member = |port| Member { address: Address { host: "127.0.0.1".into(), port }, id: None };
         cluster.map.write().list.members = [3, 4].map(member).to_vec();
         for (turn, ports) in [(0, [3, 4, 1, 2]), (1, [4, 3, 2, 1]), (2, [3, 4, 1, 2])] {
             let sources = Refresh::new(Arc::clone(&cluster), turn).sources();
-            let asked: Vec<_> =
-                sources.iter().map(|source| source.client.get_connection_info().addr().to_string()).collect();
+            let asked: Vec<_> = sources.iter().map(|source| source.endpoint.server().addr().to_string()).collect();
             assert_eq!(asked, ports.map(|port| format!("127.0.0.1:{port}")), "turn {turn}");
         }
     }

@@ -1,5 +1,6 @@
 //! An address of a Redis Cluster leads to another server than before, or to none.
 
+mod logins;
 mod seeds;
 
 use std::{net::TcpListener, time::Duration};
