@@ -82,7 +82,7 @@ pub(crate) struct Serve {
     pub(crate) refuse_on_timeout: bool,
     #[command(flatten)]
     pub(crate) envoy: Envoy,
-    /// In forward authentication, do not count CORS preflights under descriptors with a header, bearer_token or query entry
+    /// In forward authentication, do not count CORS preflights under descriptors with a header, token or query entry
     ///
     /// A preflight is an OPTIONS request with the fields Origin and Access-Control-Request-Method,
     /// and without Authorization, Content-Type or a body.

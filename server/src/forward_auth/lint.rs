@@ -29,7 +29,7 @@ impl Lint {
         if mapping.descriptors.iter().flatten().any(is_whole_field) {
             tracing::warn!(
                 mapping = ?text,
-                "with header:authorization, each spelling of `Bearer` gets its own count; for such tokens, use bearer_token"
+                "with header:authorization, each spelling of `Bearer` gets its own count; use bearer_token"
             );
         }
         for parts in &mapping.descriptors {

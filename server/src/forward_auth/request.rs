@@ -31,7 +31,7 @@ const ABSENT: Bytes = Bytes::from_static(b"-");
 
 /// The bits of an IPv6 address that stand for one client, unless a mapping chooses them.
 const DEFAULT_PREFIX: u8 = 64;
-/// The letters outside ASCII that Caddy and Traefik match as another case of an ASCII letter: `İ`, `ſ` and the Kelvin sign.
+/// The letters that Caddy and Traefik match as another case of an ASCII letter: `İ`, `ſ` and the Kelvin sign.
 const FOREIGN_CASES: [(char, &str); 3] = [('\u{130}', "i"), ('\u{17f}', "s"), ('\u{212a}', "k")];
 /// The content type of gRPC.
 pub(super) const GRPC: &str = "application/grpc";
@@ -196,7 +196,7 @@ fn host(authority: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Returns the token in `Bearer TOKEN`. The library's `key::bearer_token` reads the same token, but gives only its hash.
+/// Returns the token in `Bearer TOKEN`. The library's `key::bearer_token` reads it too, but gives only its hash.
 fn token(credentials: &[u8]) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"bearer ";
     let (scheme, token) = credentials.split_at_checked(SCHEME.len())?;
