@@ -256,3 +256,23 @@ fn most_recently_published_keys_count_as_hot() {
     }
     assert!(log.hot_keys(at(51), 100).is_empty());
 }
+
+#[test]
+fn newer_keys_are_added_once_and_only_if_the_walk_has_skipped_them() {
+    // Run 1 and run 2 have a cell of key 0, and only run 1 has one of the keys 1 and 2.
+    let mut log = mixed(&[(0, 0), (1, 0), (0, 1), (0, 2)]);
+    let mut walk = walk_over(&log, BTreeMap::from([(run(1), Version::NONE), (run(2), Version::NONE)]));
+    for newer in [key(0), key(1)] {
+        log.publish(newer, 1, at(2));
+    }
+    let _new_permits = log.apply_delta(run(2), &delta(1, 0, 1, 2), at(2));
+    log.cover(run(2), version(1), version(2), at(2));
+    let mut sent = collect(&mut walk, &log, usize::MAX);
+    walk.add_newer(&log, |_| true);
+    sent.extend(collect(&mut walk, &log, usize::MAX));
+    let mut keys: Vec<_> = sent.iter().map(KeyRecord::key).collect();
+    keys.sort_unstable();
+    let mut all = [0, 1, 2].map(key);
+    all.sort_unstable();
+    assert_eq!(keys, all);
+}
