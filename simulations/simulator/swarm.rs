@@ -88,9 +88,19 @@ fn judge_accepts_rare_exceptions() {
         (1_602_178, "a node refunds after it has joined a node that started without the counts"),
         (1_602_201, "after a crash, a later file brings permits that have refilled since"),
     ];
-    for (seed, situation) in situations {
+    let later = [
+        (Setup::extreme(2_200_219).drawing_streams(), "a strict refund times out beside a crashed member, and counts"),
+        (
+            Setup::extreme(2_200_919).drawing_streams(),
+            "an admission reaches a node after a gap, but its refund does not",
+        ),
+        (Setup::with_long_outage(2_200_410), "a later refund brings the admissions whose refunds an outage has lost"),
+        (Setup::with_long_outage(2_200_984), "a refund does not fit into a bucket that a partial merge has emptied"),
+    ];
+    let situations = situations.map(|(seed, situation)| (Setup::extreme(seed), situation));
+    for (setup, situation) in situations.into_iter().chain(later) {
         println!("{situation}");
-        play(Setup::extreme(seed), false);
+        play(setup, false);
     }
 }
 
