@@ -159,12 +159,13 @@ fn healthy_scale_up_reports_no_partial_merge() {
 #[test]
 fn idle_traffic_does_not_grow_with_past_deploys() {
     fn idle_bytes(service: &mut Service) -> u64 {
-        service.run(secs(15));
+        // The nodes forget a run up to `key_ttl` after its end. While their lists differ, an exchange has all ended runs.
+        service.run(secs(25));
         let before = service.cluster.traffic.bytes;
         service.run(secs(60));
         service.cluster.traffic.bytes - before
     }
-    // With the shorter time, the nodes forget runs meanwhile.
+    // With the shorter `key_ttl`, the nodes forget runs during the replacements.
     for tune in [|config: &mut EngineConfig| config.expects_snapshots = true, with_snapshots] {
         let mut service = Service::new(0, 3, DAILY, tune);
         service.spend(0, 0..KEYS, 1);
@@ -178,7 +179,7 @@ fn idle_traffic_does_not_grow_with_past_deploys() {
         service.cluster.seeds.clone_from(&service.nodes);
         let later = idle_bytes(&mut service);
         println!("bytes for each node and second: {} at first, {} after 300 replacements", at_first / 180, later / 180);
-        assert!(later <= 2 * at_first);
+        assert!(later <= at_first * 6 / 5);
         service.check_sums();
         service.run(secs(1_800));
         for &node in &service.nodes {
