@@ -98,3 +98,13 @@ fn the_whole_field_keeps_its_counts_and_gets_one_warning() {
     server.wait_for_log("d/last=value:a", 1);
     assert_eq!(server.log().matches("use bearer_token").count(), 1);
 }
+
+#[test]
+fn a_rule_that_keeps_the_scheme_gets_a_warning_without_its_token() {
+    let folder = Folder::new();
+    let rules = RULES.replace("value: blocked", "value: Bearer s3cret");
+    let server = Server::start(&folder.write("rules.yaml", &rules), &[]);
+    assert_eq!(with_credentials(&server, "bearer_token", "Bearer a"), 200);
+    server.wait_for_log("write its token without the word", 1);
+    assert!(!server.log().contains("s3cret"));
+}

@@ -387,6 +387,9 @@ fn alternatives_get_a_warning_without_a_wildcard() {
     let with_any_key = [&lists[..], &groups, &methods].concat().into_iter().map(|value| ("k", value));
     for (key, value) in with_any_key.chain([
         ("method", "PURGE|BAN"),
+        ("method", "POST/PUT"),
+        (":authority", "a.example|b.example"),
+        ("user_agent", "GPTBot|CCBot"),
         ("host", "a.example b.example"),
         ("host", "a.example|b.example"),
         ("User-Agent", "*GPTBot|ClaudeBot*"),

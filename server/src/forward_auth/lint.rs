@@ -114,9 +114,13 @@ fn warn_of_mismatches(mapping: &str, parts: &[Part], top: &Level) {
         let items: Vec<_> = levels.iter().flat_map(|level| level.items(&part.key)).collect();
         let mut misspelt = items.iter().filter_map(|(value, _)| *value).filter(|value| !part.source.can_match(value));
         if let Some(value) = misspelt.next() {
-            let value = quoted(&String::from_utf8_lossy(value));
             let others = misspelt.count();
-            tracing::warn!(?mapping, %value, others, "rule never applies; write its value in the normal form");
+            if part.source == Source::BearerToken {
+                tracing::warn!(?mapping, others, "rule never applies; write its token without the word `Bearer`");
+            } else {
+                let value = quoted(&String::from_utf8_lossy(value));
+                tracing::warn!(?mapping, %value, others, "rule never applies; write its value in the normal form");
+            }
         }
         has_rule = items.iter().any(|(_, node)| !node.rules.is_empty());
         levels = items.iter().map(|(_, node)| &node.next).collect();

@@ -71,6 +71,7 @@ impl Source {
     pub(super) fn can_match(&self, value: &[u8]) -> bool {
         match self {
             Self::Method => method(value) == value,
+            Self::BearerToken => token(value).is_none(),
             // The wildcard may stand for the colons of an IPv6 address.
             Self::Host if value.starts_with(b"[") && value.contains(&b'*') => value.to_ascii_lowercase() == value,
             Self::Host => host(value) == value,

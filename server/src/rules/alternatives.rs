@@ -10,8 +10,9 @@ const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 pub(super) fn has_alternatives(key: &str, value: &str) -> bool {
     match key {
         _ if KEYS_OF_CONSTANTS.contains(&key) => false,
-        "method" | "host" => value.contains(['|', ',', ' ']),
-        _ if key.eq_ignore_ascii_case("user-agent") && value.contains('|') => true,
+        "method" => value.contains(['|', ',', ' ', '/']),
+        "host" | ":authority" => value.contains(['|', ',', ' ']),
+        _ if key.replace('_', "-").eq_ignore_ascii_case("user-agent") && value.contains('|') => true,
         _ => has_group(value) || is_list(value),
     }
 }

@@ -33,9 +33,9 @@ fn start(kind: Kind, edit: impl Fn(&str) -> String) -> Site {
 fn the_paths_of_a_zone_share_one_count() {
     for kind in [Kind::Nginx, Kind::Caddy, Kind::Traefik] {
         let site = start(kind, str::to_owned);
-        assert_eq!((site.statuses("/signup", &HOST), site.statuses("/reset", &HOST)), ([200; 3], [200, 200, 429]));
+        assert_eq!((site.statuses("/signup", &HOST), site.statuses("/forgot", &HOST)), ([200; 3], [200, 200, 429]));
         let forged = [&HOST[..], &["--header", "X-Forwarded-For: 192.0.2.1", "--user-agent", "bot"]].concat();
-        for path in ["/signup", "/SIGNUP", "/signup/", "/signup.", "/signup;a", "//signup", "/./reset", "/%72eset"] {
+        for path in ["/signup", "/SIGNUP", "/signup/", "/signup.", "/signup;a", "//signup", "/./forgot", "/%66orgot"] {
             assert_eq!(site.statuses(path, &forged), [429], "{kind:?}: {path}");
         }
         let other_client = [&HOST[..], &["--interface", "127.0.0.2"]].concat();
@@ -46,6 +46,32 @@ fn the_paths_of_a_zone_share_one_count() {
         assert_eq!(site.statuses("/", &HOST), [200; 11], "{kind:?}");
         assert!(!site.server.log().contains("forward_auth:"), "{kind:?} has caused a warning");
     }
+}
+
+#[test]
+#[ignore = "needs nginx, caddy and traefik"]
+fn an_encoded_slash_does_not_leave_a_zone() {
+    for kind in [Kind::Nginx, Kind::Caddy, Kind::Traefik] {
+        let site = start(kind, str::to_owned);
+        assert_eq!(
+            (site.statuses("/signup", &HOST), site.statuses("/%2fsignup", &HOST)),
+            ([200; 5], [429]),
+            "{kind:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_zone_keeps_the_restrictions_of_the_locations() {
+    let site = start(Kind::Nginx, |text| {
+        let limited = "include peerlimit/nginx-location.conf; proxy_pass http://127.0.0.1:3000;";
+        let closed = format!("location /signup-list/ {{ {limited} deny all; }}\n");
+        let posts = format!("location /forgot {{ {limited} limit_except GET {{ allow all; }} }}\n");
+        above(text, "location / {", &(closed + &posts))
+    });
+    assert_eq!(site.statuses("/forgot", &["--data", "a"]), [200, 200, 200, 200, 200, 429]);
+    assert_eq!(site.statuses("/signup-list/", &["--interface", "127.0.0.2"]), [403]);
 }
 
 #[test]
@@ -62,7 +88,7 @@ fn a_user_agent_selects_a_zone() {
 #[test]
 #[ignore = "needs caddy"]
 fn a_zone_covers_the_spellings_that_only_caddy_accepts() {
-    let site = start(Kind::Caddy, |text| replaced(text, "/signup* /reset*", "/login"));
+    let site = start(Kind::Caddy, |text| replaced(text, "/signup* /forgot*", "/login"));
     assert_eq!(site.statuses("/login", &[]), [200; 5]);
     for path in ["/login.", "/login%20", "/log%C4%B0n"] {
         assert_eq!(site.statuses(path, &[]), [429], "{path}");
