@@ -134,8 +134,8 @@ impl Fleet {
         let Offer { at, lag, .. } = self.offer(scope);
         match self.event() {
             Event::Rollout => AIM..self.settled().unwrap_or(Duration::MAX),
-            // A paused node loads the change when it resumes.
-            Event::Pause(_, time) => at..(at + lag).max(AIM + time),
+            // The lag of a paused node begins when it resumes.
+            Event::Pause(_, time) => at..at.max(AIM + time) + lag,
             _ => at..at + lag,
         }
     }
