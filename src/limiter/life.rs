@@ -101,13 +101,19 @@ impl Limiter {
     ///
     /// A node that lacks the counts of a member which started at least five seconds earlier owns no exact keys, and
     /// admits nothing in a mostly local scope without their owners. That also holds after
-    /// [`waive_counts`](Self::waive_counts), after the `counts_timeout`, and with a snapshot. It has these costs:
+    /// [`waive_counts`](Self::waive_counts), after the `counts_timeout`, with a snapshot, and beside the successors of
+    /// that member. It has these costs:
     ///
-    /// - Some calls of all nodes take one more round trip. If most nodes wait, a timeout of 50 ms can be too short.
+    /// - Some calls of all nodes take one more round trip for each such node, or two under `with_quota`. So a timeout of
+    ///   50 ms can be too short.
     /// - The node takes keys if each such member leaves, is silent, or lacks the scope. About one burst can exceed its
     ///   quota at that moment. <!-- test: scope_that_only_the_waiting_nodes_have_gets_owners -->
-    /// - If TCP is blocked between all nodes, the oldest one owns all keys.
+    /// - If TCP is blocked between all nodes, the oldest one owns all keys. So does a node without TCP that serves
+    ///   requests while all other nodes restart from their snapshots. Stop such a node before you stop the others.
     /// - After a partition, the keys that only such a node has spent can pass until it has synced with a peer.
+    ///
+    /// If the node gets requests, it still admits the keys whose bans it lacks. Nodes compare their starts by the wall
+    /// clock, so a node whose clock is behind by more than the age of all members takes itself for the oldest.
     ///
     /// # When counts are missing
     ///

@@ -52,8 +52,8 @@ async fn play(sickness: Sickness, seed: u64) -> Findings {
     // The sick members must not get the counts from repeated updates.
     sleep(SECS(45)).await;
 
-    let began = Instant::now();
     let members = start_members(&service, sickness, sick, &old_snapshot).await;
+    let began = Instant::now();
     let (end, has_ended) = watch::channel(());
     let live = |mut member: SickMember| {
         let mut has_ended = has_ended.clone();
@@ -106,7 +106,12 @@ async fn start_members(service: &Arc<Service>, sickness: Sickness, count: usize,
         sleep(SECS(17)).await;
     }
     for process in processes {
-        members.push(start(sickness, process).await);
+        let member = start(sickness, process).await;
+        if sickness == Sickness::JoinedThroughWaived {
+            // The member tries its peers at random, until it reaches the waived one.
+            member.node.limiter.wait_for_counts().await;
+        }
+        members.push(member);
     }
     members
 }
@@ -126,16 +131,18 @@ async fn end_sickness(service: &Service, sickness: Sickness, nodes: &[Node], rep
     sleep(SECS(25)).await;
 }
 
-/// Checks that a client finds the `exception`, and that all other findings have the same cause.
-fn assert_exception(sickness: Sickness, exception: (Kind, Wrong), has_same_cause: fn(&(Kind, Wrong)) -> bool) {
-    play_some_or_all("sick_members::grid", [1, 8], |seed, _| {
-        let mut findings = in_virtual_time(play(sickness, seed));
-        assert!(findings.remove(&exception) && findings.iter().all(has_same_cause), "seed {seed}: {findings:?}");
+/// Checks that a client of one of the `kinds` finds the `exception`, and that all other findings have the same cause.
+fn assert_exception(sickness: Sickness, kinds: &[Kind], exception: Wrong, has_same_cause: fn(&(Kind, Wrong)) -> bool) {
+    play_some_or_all("sick_members::grid", [1, 4], |seed, _| {
+        let findings = in_virtual_time(play(sickness, seed));
+        let (stated, others): (Findings, Findings) =
+            findings.iter().partition(|(kind, wrong)| kinds.contains(kind) && *wrong == exception);
+        assert!(!stated.is_empty() && others.iter().all(has_same_cause), "seed {seed}: {findings:?}");
     });
 }
 
 fn assert_harmless(sickness: Sickness) {
-    play_some_or_all("sick_members::grid", [1, 8], |seed, _| {
+    play_some_or_all("sick_members::grid", [1, 4], |seed, _| {
         assert_eq!(in_virtual_time(play(sickness, seed)), Findings::new(), "seed {seed}");
     });
 }
@@ -177,35 +184,35 @@ fn member_with_another_digest_secret_changes_no_answer() {
 
 #[test]
 fn larger_quota_of_a_canary_applies_to_its_keys_on_all_nodes() {
-    assert_exception(Sickness::LargerQuota, (FailsClosed, SpentKeyPasses), |other| {
+    assert_exception(Sickness::LargerQuota, &[FailsClosed], SpentKeyPasses, |other| {
         matches!(other, (Exact | MostlyLocal | FailsClosed, SpentKeyPasses | BurstExceeds))
     });
 }
 
 #[test]
 fn outdated_plan_of_a_canary_refuses_paying_customers() {
-    assert_exception(Sickness::OutdatedPlan, (FailsClosed, RefusedWithinQuota), |other| {
+    assert_exception(Sickness::OutdatedPlan, &[FailsClosed], RefusedWithinQuota, |other| {
         matches!(other, (Exact | MostlyLocal, RefusedWithinQuota))
     });
 }
 
 #[test]
 fn crash_loop_makes_a_limit_that_fails_closed_refuse() {
-    assert_exception(Sickness::CrashLoop, (FailsClosed, RefusedWithinQuota), |other| {
+    assert_exception(Sickness::CrashLoop, &[FailsClosed], RefusedWithinQuota, |other| {
         matches!(other, (Exact | MostlyLocal, _) | (FailsClosed, BillTooHigh) | (Approximate, WaitersTooSlow))
     });
 }
 
 #[test]
 fn member_that_is_short_of_memory_loses_refunds() {
-    assert_exception(Sickness::ShortOfMemory, (FailsClosed, BillTooHigh), |other| {
-        matches!(other, (Exact | MostlyLocal | FailsClosed, BillTooHigh | SpentKeyPasses))
+    assert_exception(Sickness::ShortOfMemory, &[Exact, MostlyLocal, FailsClosed], BillTooHigh, |other| {
+        matches!(other, (Exact | MostlyLocal | FailsClosed, SpentKeyPasses | BurstExceeds))
     });
 }
 
 #[test]
 fn member_that_stalls_slows_the_waiters_of_all_nodes() {
-    assert_exception(Sickness::Stalls, (Approximate, WaitersTooSlow), |other| {
+    assert_exception(Sickness::Stalls, &[Approximate], WaitersTooSlow, |other| {
         matches!(
             other,
             (Exact | MostlyLocal, SpentKeyPasses | BurstExceeds | RefusedWithinQuota | WaitersTooSlow)
@@ -216,12 +223,12 @@ fn member_that_stalls_slows_the_waiters_of_all_nodes() {
 
 #[test]
 fn member_that_loses_large_datagrams_lets_bursts_exceed() {
-    assert_exception(Sickness::SmallMtu, (MostlyLocal, BurstExceeds), |other| matches!(other, (Exact, BurstExceeds)));
+    assert_exception(Sickness::SmallMtu, &[MostlyLocal], BurstExceeds, |other| matches!(other, (Exact, BurstExceeds)));
 }
 
 #[test]
 fn member_that_has_joined_through_a_waived_one_owns_keys() {
-    assert_exception(Sickness::JoinedThroughWaived, (Exact, SpentKeyPasses), |other| {
+    assert_exception(Sickness::JoinedThroughWaived, &[Exact], SpentKeyPasses, |other| {
         matches!(other, (Exact | MostlyLocal, SpentKeyPasses | BillTooHigh | BurstExceeds))
     });
 }

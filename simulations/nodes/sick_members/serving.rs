@@ -144,6 +144,45 @@ async fn node_gives_its_keys_back_once_its_peer_has_the_plan() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_outlives_a_rolling_restart_leaves_its_keys_to_the_successors() {
+    let mut service = Service::start(network(), 3).await;
+    spend(&service, 32).await;
+    let stuck = join_without_counts(&service, 1).await.remove(0);
+    for _ in 0..3 {
+        let node = Node::start(service.network.process(), service.builder(), Program::CURRENT).await;
+        assert_eq!(node.limiter.wait_for_counts().await, CountsStatus::Complete);
+        service.healthy.push(node);
+        service.healthy.remove(0).close().await;
+    }
+    sleep(SECS(10)).await;
+    for node in service.healthy.iter().chain([&stuck]) {
+        assert_eq!(ask_for_spent(node, 32).await, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_node_that_outlives_a_stop_of_all_leaves_its_keys_to_the_restored_nodes() {
+    for size in [1, 3] {
+        let mut service = Service::start(network(), size).await;
+        spend(&service, 32).await;
+        let stuck = join_without_counts(&service, 1).await.remove(0);
+        let mut stopped = Vec::new();
+        for node in service.healthy.drain(..) {
+            node.close().await;
+            stopped.push((node.process.successor(), node.limiter.snapshot()));
+        }
+        for (process, snapshot) in stopped {
+            let builder = service.builder().discover(vec![stuck.process.addr()]).restore(snapshot);
+            service.healthy.push(Node::start(process, builder, Program::CURRENT).await);
+        }
+        sleep(SECS(30)).await;
+        for node in &service.healthy {
+            assert_eq!((node.limiter.members().len(), ask_for_spent(node, 32).await), (size + 1, 0));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_nodes_take_over_the_keys_of_the_last_old_nodes() {
     for kind in Kind::FAILING_OPEN {
         let service = Service::start(network(), 2).await;

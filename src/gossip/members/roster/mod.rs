@@ -141,7 +141,7 @@ impl Roster {
         let acknowledged = returned.as_ref().map(|absent| absent.acknowledged);
         let acknowledged = acknowledged.or_else(|| self.peers.values().map(|peer| peer.acknowledged).min());
         let acknowledged = acknowledged.unwrap_or_default();
-        // Clock skew can make an old member look new, which only delays the join briefly.
+        // Clock skew can make an old member look new. If all do, this node takes the cluster for new.
         let is_established = id.started.saturating_add(Self::ESTABLISHED_BY_MILLIS) <= own_start;
         let missing_since = returned.filter(|absent| absent.is_missing).map(|absent| absent.since);
         self.peers.insert(id.run, Peer { missing_since, ..Peer::new(id, is_established, acknowledged) });
