@@ -23,7 +23,10 @@ async fn an_instance_with_a_new_secret_waits_for_the_operator() {
     assert_eq!((new.get("/ready").0, health(&new, "").await), (200, ServingStatus::Serving));
     assert_eq!(health(&new, "counts").await, ServingStatus::NotServing);
     assert_eq!(new.admin("/status")["problems"][0]["kind"], "no_counts");
-    assert!(new.command(&["status"]).lines().any(|line| line.starts_with("remedy")));
+    let table = new.command(&["status"]);
+    assert!(table.lines().any(|line| line.starts_with("remedy")));
+    assert_eq!(table.matches("the node lacks the counts").count(), 1, "{table}");
+    assert!(table.lines().next().unwrap().contains(" ready, 0 peers, waiting for the counts"), "{table}");
     assert!(new.get("/metrics").1.contains("problem=\"no_counts\"} 1"));
     let check = program().arg("ready").arg(format!("--admin={}", new.address("admin"))).output().unwrap();
     assert_eq!(check.status.code(), Some(1));
@@ -32,6 +35,7 @@ async fn an_instance_with_a_new_secret_waits_for_the_operator() {
     assert!(new.command(&["waive-counts"]).contains("no longer waits"));
     new.wait_for_log("may replace older ones", 1);
     assert_eq!(new.command(&["ready"]), "ready\n");
+    assert!(!new.command(&["status"]).contains("waiting for the counts"));
     assert_eq!((new.get("/ready/counts").0, health(&new, "counts").await), (200, ServingStatus::Serving));
 }
 

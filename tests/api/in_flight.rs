@@ -138,7 +138,9 @@ fn keys_are_bounded_and_health_shows_it() {
     let mut slots: Vec<_> = (0..100_000).map(|key| take(&limit, &key.to_string()).unwrap()).collect();
     assert_eq!(limiter.health().in_flight, InFlightStatus::Normal);
     assert_eq!(take(&limit, "new").unwrap_err(), SlotError::NoRoom);
-    assert!(limiter.health().to_string().contains("in-flight limits: short_of_memory"));
+    assert!(
+        limiter.health().to_string().contains("in_flight_trouble: in-flight limits grant no slots for further keys")
+    );
     assert!(take(&limit, "7").is_ok(), "known keys need no room");
     slots.pop();
     assert!(take(&limit, "new").is_ok());

@@ -278,13 +278,13 @@ fn closed_tcp_port_shows_in_log_health_and_metrics() {
         eventually("health reports it", || second.health().sync_failing).await;
         assert_eq!(second.health().peers[0].sync_age, None);
         assert_eq!(recorded.of(&second).value("peerlimit_sync_failing{node=second}"), 1.0);
-        assert!(second.health().to_string().contains("open the port for TCP and check the MTU"));
         let is_warning =
             |line: &str| line.contains("WARN") && line.contains("open the port for TCP too, and check the MTU");
         eventually("the log reports it", || log.text().lines().any(is_warning)).await;
         // That warning may be the first node's, and each node updates its list of problems by a timer of its own.
         let problem = "peerlimit_problems{node=second,problem=sync_failing}";
         eventually("the problem is listed", || recorded.of(&second).value(problem) == 1.0).await;
+        assert!(second.health().to_string().contains("open the port for TCP too, and check the MTU"));
     });
 }
 
@@ -309,16 +309,27 @@ async fn node_is_isolated_while_discovery_fails_or_hangs() {
         let broken = Broken(tokio::time::Instant::now() + Duration::from_secs(15), hangs);
         let builder = Limiter::builder(Quota::per_day(50)).node("a");
         let (limiter, mut recorded) = (lone_node(builder.discover(broken)).await, Recorded::new());
-        let failing = "0 peers, isolated, discovery fails, the node lacks the counts of the cluster, because discovery \
-                       fails; it waits until counts_timeout";
-        for (expected, health) in [(1.0, failing), (0.0, "0 peers")] {
+        let failing = "ready, 0 peers, waiting for the counts\n\
+                       problem no_counts: the node lacks the counts of the cluster, because discovery fails; it waits \
+                       until counts_timeout: repair discovery; or give up the counts with waive_counts\n\
+                       problem discovery_failing: discovery fails, so the node may not find its peers: allow DNS \
+                       traffic, or correct the discoverer; the log has the error";
+        for (expected, health) in [(1.0, failing), (0.0, "ready, 0 peers")] {
             tokio::time::sleep(Duration::from_secs(12)).await;
-            assert!(limiter.health().to_string().ends_with(health), "{}", limiter.health());
+            assert_eq!(limiter.health().to_string(), health);
             for name in ["peerlimit_isolated{node=a}", "peerlimit_failing_discoverers{node=a}"] {
                 assert_eq!(recorded.of(&limiter).value(name), expected, "{name}");
             }
         }
     }
+
+    // A closed node no longer waits, although it has never received the counts.
+    let broken = Broken(tokio::time::Instant::now() + Duration::from_secs(3_600), false);
+    let limiter = lone_node(Limiter::builder(Quota::per_day(50)).discover(broken)).await;
+    let is_waiting = || limiter.health().to_string().contains("0 peers, waiting for the counts");
+    assert!(is_waiting(), "{}", limiter.health());
+    limiter.close().await;
+    assert!(!is_waiting(), "{}", limiter.health());
 }
 
 #[test]
@@ -392,8 +403,9 @@ fn starved_gossip_task_shows_in_log_health_and_metrics() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert_eq!(recorded.of(&first).value("peerlimit_overloaded{cause=cpu,node=first}"), 1.0);
-        assert!(first.health().to_string().contains("overloaded (cpu): give the process more CPU"));
         let is_warning = |line: &str| line.contains("WARN") && line.contains("give the process more CPU");
         eventually("the log reports it", || log.text().lines().any(is_warning)).await;
+        let problem = "overloaded (cpu), so keys may exceed their quota: give the process more CPU";
+        assert!(first.health().to_string().contains(problem));
     });
 }

@@ -16,7 +16,7 @@ use super::{Answer, json};
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Status {
-    /// The readiness and the faults of this instance, in words.
+    /// The first line of the printed [`Health`]: the readiness of this instance and its past faults, but no `problems`.
     pub(crate) health: String,
     /// Empty if all is well. Older releases do not send it.
     #[serde(default)]

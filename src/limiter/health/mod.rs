@@ -5,7 +5,7 @@ mod problems;
 use std::{fmt, time::Duration};
 
 use crate::{
-    gossip::{ExactStatus, InFlightStatus, MemberState, Overload, PeerHealth, Problem, ProblemKind},
+    gossip::{CountsStatus, ExactStatus, InFlightStatus, MemberState, Overload, PeerHealth, Problem},
     node::Node,
 };
 
@@ -13,7 +13,14 @@ use super::{Limiter, SnapshotHealth};
 
 /// Whether a node is ready, and how up to date it is with each peer. For readiness probes and operators.
 ///
-/// Its `Display` output has one line for the node and one for each peer.
+/// Its `Display` output has one line for the node, one for each [problem](Self::problems) with its remedy, and one for
+/// each peer:
+///
+/// ```text
+/// ready, 1 peer
+/// problem short_of_memory: not all counts fit into memory: raise max_memory
+/// 10.0.0.2:7946 api-2 alive, in sync 12.0ms ago, merge lag 5.2ms
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
@@ -75,6 +82,8 @@ pub struct Health {
     /// The state of the [snapshot file](super::Builder::snapshot_file). `None` if there is none, and no snapshot was
     /// rejected.
     pub snapshots: Option<SnapshotHealth>,
+    /// `problems` cannot show this, because `no_counts` leaves out the first moments of a wait.
+    is_waiting_for_counts: bool,
 }
 
 impl Health {
@@ -106,32 +115,11 @@ impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ready = if self.ready { "ready" } else { "not ready" };
         write!(f, "{ready}, {} {}", self.peers.len(), if self.peers.len() == 1 { "peer" } else { "peers" })?;
-        if self.is_isolated() {
-            f.write_str(", isolated")?;
-            if self.found != 0 {
-                write!(f, ": no answer from {} addresses", self.found)?;
-            }
-        }
-        if self.discovery_failing {
-            f.write_str(", discovery fails")?;
-        }
-        if self.sync_failing {
-            f.write_str(", sync fails: open the port for TCP and check the MTU")?;
-        }
-        if let Some(cause) = self.overload {
-            write!(f, ", overloaded ({}): {}", cause.as_str(), cause.remedy())?;
-        }
-        if self.exact != ExactStatus::Normal {
-            write!(f, ", exact scopes: {}", self.exact.as_str())?;
-        }
-        if self.in_flight != InFlightStatus::Normal {
-            write!(f, ", in-flight limits: {}", self.in_flight.as_str())?;
+        if self.is_waiting_for_counts {
+            f.write_str(", waiting for the counts")?;
         }
         if self.panics != 0 {
             write!(f, ", {} panics in background tasks", self.panics)?;
-        }
-        if self.short_of_memory {
-            f.write_str(", short of memory: raise max_memory")?;
         }
         if self.partial_merges != 0 {
             write!(
@@ -140,39 +128,15 @@ impl fmt::Display for Health {
                 self.partial_merges, self.partially_merged_keys
             )?;
         }
-        if self.bans_full {
-            f.write_str(", no room for bans: raise max_memory")?;
-        }
-        if self.quotas_full {
-            f.write_str(", no room for more quotas")?;
-        }
-        if self.time_zones_differ {
-            f.write_str(", peers have other time zone rules")?;
-        }
-        if let Some(snapshots) = self.snapshots.filter(|snapshots| snapshots.is_failing) {
-            write!(f, ", no snapshot saved for {:.0?}", snapshots.age)?;
-        }
         if self.snapshots.is_some_and(|snapshots| snapshots.was_rejected) {
             f.write_str(", snapshot rejected at the start")?;
         }
         if self.rules != 0 {
             write!(f, ", rules fingerprint {}", self.rules_fingerprint)?;
         }
+        // The server's `status` prints the first line and then `problems`, so that line must name no problem.
         for problem in &self.problems {
-            let is_shown_above = match problem.kind {
-                ProblemKind::NotRunning
-                | ProblemKind::AddressLost
-                | ProblemKind::MembersMissing
-                | ProblemKind::StoreFailing
-                | ProblemKind::StoreLostCounts
-                | ProblemKind::WindowsDiffer => false,
-                ProblemKind::NoCounts => !self.ready,
-                ProblemKind::SilentAddresses => self.is_isolated(),
-                _ => true,
-            };
-            if !is_shown_above {
-                write!(f, ", {}", problem.description)?;
-            }
+            write!(f, "\nproblem {}: {problem}", problem.kind.as_str())?;
         }
         for PeerHealth { member, sync_age, merge_lag, shares_limits, clock_skew, .. } in &self.peers {
             let state = match member.state {
@@ -241,6 +205,8 @@ impl Limiter {
             time_zones_differ: self.shared.table.time_zones_differ(),
             clock_outvoted_by: if is_outvoted { host.distance(voted) } else { Duration::ZERO },
             snapshots: self.shared.snapshots.health(),
+            is_waiting_for_counts: node
+                .is_some_and(|node| node.counts_status() == CountsStatus::Awaited && !node.is_closed()),
         }
         .with_problems_of_fields()
         .with_deprecated_fields()

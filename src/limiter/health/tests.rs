@@ -41,6 +41,25 @@ fn display_has_one_line_per_peer_and_escapes_names() {
 }
 
 #[test]
+fn display_has_each_problem_with_its_remedy_between_the_node_and_its_peers() {
+    let peers = vec![peer("api-2", Some(Duration::from_millis(12)))];
+    let clock_outvoted_by = Duration::from_secs(60);
+    let health = Health { peers, clock_outvoted_by, short_of_memory: true, partial_merges: 2, ..healthy() };
+    let text = health.with_problems_of_fields().to_string();
+    let lines: Vec<_> = text.lines().collect();
+    assert_eq!(
+        lines,
+        [
+            "ready, 1 peer, 2 partial merges: raise max_memory (0 keys in doubt)",
+            "problem clock_skew: this host's wall clock differs from those of most members: synchronise the clock of \
+             this host",
+            "problem short_of_memory: not all counts fit into memory: raise max_memory",
+            "10.0.0.2:7946 api-2 alive, in sync 12.0ms ago, merge lag 5.2ms",
+        ]
+    );
+}
+
+#[test]
 fn local_limiter_is_always_in_sync() {
     let health = healthy();
     assert!(health.in_sync_within(Duration::ZERO) && health.peers.is_empty());

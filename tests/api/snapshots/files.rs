@@ -62,7 +62,11 @@ fn failed_saves_are_logged_once_and_counted() {
     (0..2).for_each(|_| assert!(matches!(limiter.save_snapshot(), Err(SnapshotError::Io(_)))));
     let health = limiter.health().snapshots.unwrap();
     assert_eq!((health.saves, health.failures, health.is_failing), (1, 2, true));
-    assert!(limiter.health().to_string().contains("no snapshot saved for"));
+    assert_eq!(
+        limiter.health().to_string(),
+        "ready, 0 peers\nproblem snapshot_failing: the snapshot file cannot be saved: check the disk; the log has the \
+         error, unless the disk hangs"
+    );
     assert_eq!(log.take().matches("cannot save a snapshot").count(), 1);
 
     fs::rename(&moved, &folder.0).unwrap();
