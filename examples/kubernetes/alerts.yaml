@@ -1,5 +1,6 @@
 # Alerts for Prometheus. List this file under `rule_files` in its configuration.
 # An alert is critical if limits no longer hold across the cluster.
+# The guide's page "Troubleshooting" has the remedy for each alert.
 groups:
   - name: peerlimit
     rules:

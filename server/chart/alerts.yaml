@@ -1,4 +1,5 @@
 # Alerts for one cluster of servers, as a rule file of Prometheus. The chart replaces the selector of the job.
+# The guide's page "Troubleshooting" has the remedy for each alert.
 groups:
   - name: peerlimit-server
     rules:
