@@ -201,6 +201,24 @@ def adds_only_a_volume_and_a_delay(stateful_set, deployment):
         check(spec[field] == deployment["spec"][field], f"the StatefulSet and the deployment differ in their {field}")
 
 
+def needed_variables(program: str) -> set[str]:
+    return set(re.findall(r'var\("(\w+)"\)\?', program))
+
+
+def services_are_interchangeable() -> None:
+    """Each service must start under the page's manifest, and join the cluster of "Deploying"."""
+    guide = pathlib.Path("src/guide")
+    deploying = (guide / "deploying.md").read_text()
+    (settings,) = re.findall(r" +\.cluster\(.*\n +\.bind\(.*\n", deploying)
+    for path in [pathlib.Path("README.md"), *sorted(guide.glob("*.md"))]:
+        for program in re.findall(r"```rust.*?```", path.read_text(), re.DOTALL):
+            if 'var("PEERS")' in program:
+                check(settings in program, f"{path}: a service has another cluster name, or another default for GOSSIP")
+                # "Logins" explains HOPS, which depends on the reader's proxies.
+                unknown = needed_variables(program) - needed_variables(deploying) - SNAPSHOT_VARIABLES - {"HOPS"}
+                check(not unknown, f"{path}: no manifest sets {sorted(unknown)}")
+
+
 def guide_fits_its_program():
     """Checks the manifest of the page "Kubernetes" against the program of "Deploying". Returns its documents."""
     path = pathlib.Path("src/guide/kubernetes.md")
@@ -210,7 +228,7 @@ def guide_fits_its_program():
     template = deployment["spec"]["template"]
     (container,) = template["spec"]["containers"]
     given = {variable["name"]: variable.get("value") for variable in container["env"]}
-    check(set(given) == set(re.findall(r'var\("(\w+)"\)\?', program)), f"{path}: the program needs other variables")
+    check(set(given) == needed_variables(program), f"{path}: the program needs other variables")
     gossip = re.search(r'var\("GOSSIP"\)\.unwrap_or\("0.0.0.0:(\d+)"', program)[1]
     check(re.fullmatch(rf"{service['metadata']['name']}\..*\.:{gossip}", given["PEERS"]), f"{path}: PEERS is wrong")
     selectors = [service["spec"]["selector"], deployment["spec"]["selector"]["matchLabels"]]
@@ -225,7 +243,11 @@ def guide_fits_its_program():
         probe = document["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]
         check(given["HTTP"].endswith(f":{probe['tcpSocket']['port']}"), f"{path}: the probe has another port than HTTP")
 
-    for change in re.search(r"```diff\n(.*?)```", path.read_text(), re.DOTALL)[1].split("\n\n"):
+    *of_program, of_manifest = re.findall(r"```diff\n(.*?)```", path.read_text(), re.DOTALL)
+    keeping = pathlib.Path("src/guide/keeping.md").read_text()
+    (snapshot_lines,) = re.findall(r"```diff\n(.*?)```", keeping, re.DOTALL)
+    check(snapshot_lines in of_program, f'{path}: the program lacks the lines of "Keeping counts"')
+    for change in of_manifest.split("\n\n"):
         old, new = ("".join(line[1:] + "\n" for line in change.splitlines() if line[0] != sign) for sign in "+-")
         check(manifest.count(old) == 1, f"{path}: the manifest lacks {old}")
         manifest = manifest.replace(old, new)
@@ -264,6 +286,7 @@ schemas(sidecar)
 sidecar_fits_together(sidecar)
 printed = guide_fits_its_program()
 schemas(printed)
+services_are_interchangeable()
 for path, document in found + sidecar + printed:
     if document["kind"] == "Deployment":
         check(document["spec"].get("minReadySeconds", 0) >= DNS_CACHE, f"{path}: a rollout can outrun a DNS cache")

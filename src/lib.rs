@@ -38,13 +38,15 @@
 //! }
 //! ```
 //!
-//! To share these limits between replicas, start each [`Limiter`] as a node. The other calls stay the same:
+//! To share these limits between replicas, start each [`Limiter`] as a node. The nodes find each other from a static
+//! list of addresses and hostnames, as here, or by DNS. The other calls stay the same:
 //!
 //! ```no_run
 //! use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let limiter = Limiter::builder(Quota::per_minute(100))
+//!     .cluster("api-production")
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
 //!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 //!     .start_on_thread()?;
@@ -85,7 +87,7 @@
 //!
 //! # Features
 //!
-//! Only `dns` is enabled by default. A [`StaticDiscoverer`] resolves host names without it.
+//! Only `dns` is enabled by default. A [`StaticDiscoverer`] resolves hostnames without that feature.
 //!
 //! | Feature | Adds |
 //! |---|---|
@@ -103,7 +105,7 @@
 //!
 // Without its feature, an item has no page, so its link leads to the guide.
 #![cfg_attr(feature = "dns", doc = "[`DnsDiscoverer`]: crate::DnsDiscoverer")]
-#![cfg_attr(not(feature = "dns"), doc = "[`DnsDiscoverer`]: crate::guide::deploying#the-program")]
+#![cfg_attr(not(feature = "dns"), doc = "[`DnsDiscoverer`]: crate#features")]
 #![cfg_attr(feature = "tower", doc = "[`RateLimitLayer`]: crate::http::RateLimitLayer")]
 #![cfg_attr(feature = "tower", doc = "[`http::key`]: crate::http::key")]
 #![cfg_attr(not(feature = "tower"), doc = "[`RateLimitLayer`]: crate::guide::middleware")]

@@ -1,4 +1,4 @@
-use std::{env::var, error::Error, time::Duration};
+use std::{error::Error, time::Duration};
 
 use axum::{Router, http::StatusCode, routing::get};
 use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
@@ -7,6 +7,7 @@ use tokio::{net::TcpListener, signal::unix::{SignalKind, signal}};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt::init(); // without a subscriber, you see no warnings
+    let var = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     // 1. Start the node on its own thread, where busy handlers cannot delay it.
     let limiter = Limiter::builder(Quota::per_second(100)) // only for `limiter.check`
