@@ -2,13 +2,14 @@
 
 import contextlib
 import itertools
+import pathlib
 import signal
 import time
 from collections.abc import Callable
 from typing import Any
 
 import pods
-from kubernetes import RELEASE, Api, Namespace
+from kubernetes import Api, Namespace
 from support import PATIENCE, run, spawn, wait_for, write
 
 Object = dict[str, Any]
@@ -37,8 +38,8 @@ def add_node(api: Api, name: str, cores: int, labels: dict[str, str] | None = No
 def add_volumes(api: Api, storage_class: str) -> None:
     spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
     spec["storageClassName"] = storage_class
-    for number in range(3):
-        api.call("POST", "api/v1/persistentvolumes", {"metadata": {"name": f"{storage_class}-{number}"}, "spec": spec})
+    for _ in range(3):
+        api.call("POST", "api/v1/persistentvolumes", {"metadata": {"generateName": "volume-"}, "spec": spec})
 
 
 def pods_of(namespace: Namespace) -> list[Object]:
@@ -46,14 +47,20 @@ def pods_of(namespace: Namespace) -> list[Object]:
 
 
 class Nodes:
-    """Runs the pods of a namespace, and routes and resolves its Services. It acts only during `wait`."""
+    """Runs the pods of a namespace, and routes and resolves its Services. It acts only during `wait`.
 
-    def __init__(self, namespace: Namespace, image: pods.Image, dns_cache: float) -> None:
-        self.namespace, self.image, self.dns_cache = namespace, image, dns_cache
+    `images` is the image of all pods, or has an image for each name that the manifests use.
+    """
+
+    def __init__(self, namespace: Namespace, images: pods.Image | dict[str, pods.BareImage], dns_cache: float) -> None:
+        self.namespace, self.images, self.dns_cache = namespace, images, dns_cache
         # The pods that have not been deleted, by their uid.
         self.running: dict[str, pods.Pod] = {}
+        # When the `preStop` hook of each deleted pod ends, and the pods that have then got SIGTERM.
+        self.hook_ends: dict[str, float] = {}
         self.stopping: set[str] = set()
-        self.last_of_name: dict[str, pods.Pod] = {}
+        # The folder of each claimed volume, in the last pod that has mounted it.
+        self.claims: dict[str, pathlib.Path] = {}
         # No pod starts before this time, as while a node pulls an image or attaches a volume.
         self.next_start = 0.0
         self.routes, self.dns_expiry = "", 0.0
@@ -72,7 +79,13 @@ class Nodes:
             time.sleep(0.3)
 
     def replace_all(self, cause: Callable[[], object] = lambda: None) -> list[pods.Pod]:
-        """Calls `cause`, and waits until three new pods are ready, have found each other, and are the only ones."""
+        """Like `wait_for_new_pods`, but also waits until the three servers have found each other."""
+        new = self.wait_for_new_pods(cause)
+        self.wait("three members", lambda: all(pod.metric("peerlimit_members") == 3 for pod in new))
+        return new
+
+    def wait_for_new_pods(self, cause: Callable[[], object]) -> list[pods.Pod]:
+        """Calls `cause`, and waits until three new pods are ready, and are the only ones."""
         old = set(self.running)
         cause()
 
@@ -81,9 +94,7 @@ class Nodes:
             return len(ready) == 3 and ready == set(self.running) and not ready & old
 
         self.wait("three new pods", is_done)
-        new = list(self.running.values())
-        self.wait("three members", lambda: all(pod.metric("peerlimit_members") == 3 for pod in new))
-        return new
+        return list(self.running.values())
 
     def stop(self) -> None:
         for process in (self.dns, *(pod.process for pod in self.running.values())):
@@ -96,7 +107,8 @@ class Nodes:
         if uid not in self.running:
             if time.monotonic() < self.next_start:
                 return
-            pod = self.running[uid] = self._start(manifest)
+            pod = self.running[uid] = self._create(manifest)
+            pod.start()
             addresses = {"podIP": pod.address, "podIPs": [{"ip": pod.address}]}
             api.call("PATCH", f"{path}/status", {"status": {"phase": "Running", **addresses}})
         pod = self.running[uid]
@@ -111,21 +123,26 @@ class Nodes:
                     }
                     api.call("PATCH", f"{path}/status", {"status": {"conditions": [ready]}})
         elif uid not in self.stopping:
-            self.stopping.add(uid)
-            pod.process.terminate()
+            hook = pod.container["lifecycle"]["preStop"]["sleep"]["seconds"] if "lifecycle" in pod.container else 0
+            hook_end = self.hook_ends.setdefault(uid, time.monotonic() + hook)
+            if time.monotonic() >= hook_end:
+                self.stopping.add(uid)
+                pod.process.terminate()
         elif pod.process.poll() is not None:
             assert pod.process.returncode == 0, f"{pod.root.name} has failed while stopping"
             api.call("DELETE", path, {"gracePeriodSeconds": 0})
             del self.running[uid]
 
-    def _start(self, manifest: Object) -> pods.Pod:
-        name, pod = manifest["metadata"]["name"], pods.Pod(self.namespace, manifest, self.image, next(NUMBERS))
-        # Only a pod of a StatefulSet has the name of an earlier one.
-        if earlier := self.last_of_name.get(name):
-            (earlier.root / "var/lib/peerlimit").rename(pod.root / "var/lib/peerlimit")
-        self.last_of_name[name] = pod
-        pod.start()
+    def _create(self, manifest: Object) -> pods.Pod:
+        pod = pods.Pod(self.namespace, manifest, self._pull(manifest["spec"]["containers"][0]["image"]), next(NUMBERS))
+        for claim, folder in pod.claims().items():
+            if earlier := self.claims.get(claim):
+                earlier.rename(folder)
+            self.claims[claim] = folder
         return pod
+
+    def _pull(self, name: str) -> pods.Image | pods.BareImage:
+        return self.images[name] if isinstance(self.images, dict) else self.images
 
     def _endpoints(self, service: str) -> list[str]:
         path = f"apis/discovery.k8s.io/v1/namespaces/{self.namespace.name}/endpointslices"
@@ -136,19 +153,23 @@ class Nodes:
 
     def _publish(self) -> None:
         """As with kube-proxy, only new connections follow a change of the ready pods."""
-        path = f"api/v1/namespaces/{self.namespace.name}/services/{RELEASE}"
-        service = self.namespace.api.call("GET", path)["spec"]["clusterIP"]
         routes = "add table ip service; flush table ip service; add chain ip service out { type nat hook output priority -100; }"
-        if ready := self._endpoints(RELEASE):
-            targets = ", ".join(f"{number}: {address}" for number, address in enumerate(ready))
-            routes += (
-                f"; add rule ip service out ip daddr {service} dnat to numgen inc mod {len(ready)} map {{ {targets} }}"
-            )
+        records = []
+        for service in self.namespace.api.call("GET", f"api/v1/namespaces/{self.namespace.name}/services")["items"]:
+            name, address = service["metadata"]["name"], service["spec"]["clusterIP"]
+            ready = self._endpoints(name)
+            if address == "None":
+                records += [(it, name) for it in ready]
+                continue
+            records.append((address, name))
+            if ready:
+                targets = ", ".join(f"{number}: {it}" for number, it in enumerate(ready))
+                choice = f"numgen inc mod {len(ready)} map {{ {targets} }}"
+                routes += f"; add rule ip service out ip daddr {address} dnat to {choice}"
         if routes != self.routes:
             run("nft", routes)
             self.routes = routes
         if time.monotonic() >= self.dns_expiry:
-            records = [(service, RELEASE), *((it, f"{RELEASE}-peers") for it in self._endpoints(f"{RELEASE}-peers"))]
             write(
                 self.hosts,
                 "".join(f"{address} {name}.{self.namespace.name}.svc.cluster.local\n" for address, name in records),

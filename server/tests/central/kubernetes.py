@@ -88,12 +88,13 @@ class Api:
 
 
 class Namespace:
-    """A namespace that admits only pods of the security standard `restricted`."""
+    """A new namespace that admits only pods of the security standard `restricted`, or else `default`, as it is."""
 
     def __init__(self, api, name):
         self.api, self.name = api, name
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-        api.call("POST", "api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
+        if name != "default":
+            api.call("POST", "api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
 
     def _path(self, kind):
         return "{0}/namespaces/{2}/{1}".format(*KINDS[kind], self.name)

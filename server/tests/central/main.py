@@ -6,6 +6,7 @@ import sys
 import time
 
 import copies
+import journey
 import monitoring
 import pods as kubelet
 import recipes
@@ -248,6 +249,7 @@ CHECKS = {
     "rollouts": rollouts.no_request_fails,
     "recipes": recipes.upgrades_keep_the_counts,
     "vouchers": recipes.delay_protects_vouchers,
+    "journey": lambda api, image: journey.spent_quota_stays_spent(api),
     "swarm": lambda api, image: swarm.check(sys.argv[1]),
 }
 chosen = sys.argv[2:] or list(CHECKS)

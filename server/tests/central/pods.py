@@ -5,12 +5,13 @@ import os
 import pathlib
 import re
 import shutil
+import socket
 import time
 
 from support import HOST, PATIENCE, SERVER, project, request, run, spawn, wait_for, write
 
 # The pods have the addresses from 10.0.0.1 on.
-ADDRESSES = 60
+ADDRESSES = 72
 
 
 class Image:
@@ -37,6 +38,17 @@ class Image:
         self.root = buildah("mount", buildah("from", "--pull-never", "localhost/server"))
 
 
+class BareImage:
+    """An image with only a program and this machine's libc."""
+
+    def __init__(self, program):
+        self.root = pathlib.Path(f"{program}.image")
+        for library in re.findall(r"/\S+", run("ldd", program).stdout):
+            run("install", "-D", library, self.root / library.lstrip("/"))
+        run("install", program, self.root / "program")
+        self.config = {"Entrypoint": ["/program"], "User": "65532:65532"}
+
+
 def create_network():
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", "pods", "up", "type", "bridge")
@@ -57,17 +69,27 @@ class Pod:
         self.namespace, self.image, self.spec = namespace, image, manifest["spec"]
         self.number, self.address = number, f"10.0.0.{number}"
         (self.container,) = self.spec["containers"]
-        self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
+        self.ports = {port["name"]: port["containerPort"] for port in self.container.get("ports", [])}
         self.root = pathlib.Path(f"{namespace.name}-{number}").absolute()
         shutil.copytree(image.root, self.root, symlinks=True, copy_function=os.link)
         self.root.chmod(0o755)
         write(self.root / "etc/resolv.conf", f"nameserver {HOST}\n")
         self.update_volumes()
 
+    def mounts(self):
+        """Yields each volume that the container mounts, and its folder."""
+        volumes = {it["name"]: it for it in self.spec.get("volumes", [])}
+        for mount in self.container.get("volumeMounts", []):
+            yield volumes[mount["name"]], self.root / mount["mountPath"].lstrip("/")
+
+    def claims(self):
+        """Returns the folder of each claimed volume, by the name of the claim."""
+        key = "persistentVolumeClaim"
+        return {volume[key]["claimName"]: folder for volume, folder in self.mounts() if key in volume}
+
     def update_volumes(self):
-        volumes, group = {it["name"]: it for it in self.spec["volumes"]}, self.spec["securityContext"]["fsGroup"]
-        for mount in self.container["volumeMounts"]:
-            volume, folder = volumes[mount["name"]], self.root / mount["mountPath"].lstrip("/")
+        group = self.spec["securityContext"].get("fsGroup", 0)
+        for volume, folder in self.mounts():
             if "persistentVolumeClaim" in volume:
                 run("install", "-d", "-m", "775", "-g", group, folder)
                 continue
@@ -81,7 +103,7 @@ class Pod:
             project(folder, files, source["defaultMode"], group)
 
     def start(self):
-        self.process = spawn(self.root.name, *self.command(*self.container["args"]))
+        self.process = spawn(self.root.name, *self.command(*self.container.get("args", [])))
         self.started = time.monotonic()
 
     def log(self):
@@ -95,16 +117,28 @@ class Pod:
             return re.sub(r"\$\$|\$\((\w+)\)", lambda it: variables[it[1]] if it[1] else "$", text)
 
         for variable in self.container["env"]:
-            field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-            variables[variable["name"]] = {"status.podIP": self.address}[field] if field else expand(variable["value"])
+            match variable.get("valueFrom"):
+                case None:
+                    value = expand(variable["value"])
+                case {"fieldRef": {"fieldPath": "status.podIP"}}:
+                    value = self.address
+                case {"secretKeyRef": {"name": secret, "key": key}}:
+                    value = self.namespace.files("Secret", secret)[key]
+                case source:
+                    raise AssertionError(f"this kubelet cannot read a variable from {source}")
+            variables[variable["name"]] = value
         environment = ["env", "-i", *(f"{name}={value}" for name, value in variables.items())]
-        user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
+        context = self.spec["securityContext"]
+        user = "{runAsUser}:{runAsGroup}".format(**context) if "runAsUser" in context else self.image.config["User"]
         chroot = [shutil.which("chroot"), f"--userspec={user}", self.root]
         command = [*self.image.config["Entrypoint"], *map(expand, arguments)]
         return ["ip", "netns", "exec", f"pod{self.number}", *environment, *chroot, *command]
 
     def probe(self, name):
         assert self.process.poll() is None, f"{self.root.name} has exited"
+        if probe := self.container[name].get("tcpSocket"):
+            socket.create_connection((self.address, probe["port"]), PATIENCE).close()
+            return True
         probe = self.container[name]["httpGet"]
         return request(self.address, self.ports[probe["port"]], probe["path"])[0] == 200
 

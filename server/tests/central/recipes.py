@@ -1,10 +1,8 @@
 """The commands and the values of docs/kubernetes.md, as they are printed."""
 
 import math
-import os
 import pathlib
 import re
-import subprocess
 import time
 
 import pods
@@ -12,6 +10,7 @@ from controllers import DNS_CACHE, Nodes, add_volumes, is_ready, pods_of
 from envoy import Envoy, Load
 from kubernetes import RELEASE, Api, Namespace
 from rollouts import USED, VALUES, assert_used, printed_cluster, spend
+from shell import Shell
 from support import SERVER, request, write
 from values import RULES
 
@@ -24,24 +23,6 @@ SLOW_START = 20
 def printed(title: str) -> str:
     (block,) = re.findall(rf'title="{title}"\n(.*?)\n```', PAGE, re.DOTALL)
     return block
-
-
-class Shell:
-    """An operator's shell, in a folder with the chart. The nodes act while it runs a command."""
-
-    def __init__(self, nodes: Nodes) -> None:
-        self.nodes = nodes
-        pathlib.Path("server").symlink_to(SERVER)
-        variables = {**os.environ, "KUBECONFIG": str(nodes.namespace.api.config)}
-        with open("shell.log", "a") as log:
-            self.process = subprocess.Popen("bash", stdin=subprocess.PIPE, stdout=log, stderr=log, env=variables)
-
-    def run(self, command: str) -> None:
-        status = write("status", "")
-        self.process.stdin.write(f"{command}\necho $? >{status}\n".encode())
-        self.process.stdin.flush()
-        self.nodes.wait(command, status.read_text)
-        assert status.read_text() == "0\n", command
 
 
 def update_volumes(nodes: Nodes, all_pods: list[pods.Pod], line: str) -> None:
@@ -103,6 +84,7 @@ def upgrades_keep_the_counts(api: Api, image: pods.Image) -> None:
     envoy = Envoy("envoy-limits", {"unused": ""}, lambda _: printed_cluster(notes))
     nodes.wait("the first decision", lambda: envoy.statuses(3, 1) == [200])
     load = Load(envoy, range(3, 5))
+    pathlib.Path("server").symlink_to(SERVER)
     shell = Shell(nodes)
 
     write("rules.yaml", RULES)
