@@ -1,4 +1,4 @@
-use std::{env::var, error::Error, net::SocketAddr};
+use std::{error::Error, net::SocketAddr};
 
 use axum::extract::{ConnectInfo, State};
 use axum::http::{StatusCode, request::Parts};
@@ -29,8 +29,10 @@ async fn login(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init(); // the node's warnings
+    let var = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
     let limiter = Limiter::builder(Quota::per_second(100)) // only for `limiter.check`
-        .bind(var("GOSSIP")?.parse()?)
+        .cluster("api-production")
+        .bind(var("GOSSIP").unwrap_or("0.0.0.0:7946".into()).parse()?)
         .discover(StaticDiscoverer::new(var("PEERS")?.split(',')))
         .secret(Secrets::parse(&var("SECRET")?)?)
         .start_on_thread()?;
