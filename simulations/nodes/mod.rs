@@ -15,6 +15,7 @@ mod pauses;
 mod plan_changes;
 mod receipts;
 mod refills;
+mod repeatable;
 mod returns;
 mod several;
 mod shop;

@@ -1,6 +1,6 @@
 //! Streams: length-prefixed frames over TCP.
 
-use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
@@ -53,7 +53,8 @@ const MAX_TASKS: usize = 64;
 pub(super) struct Streams {
     host: Arc<dyn Host>,
     tasks: JoinSet<()>,
-    open: HashMap<StreamId, OpenStream>,
+    /// Ordered, so that the streams close in an order that a test can repeat.
+    open: BTreeMap<StreamId, OpenStream>,
     events: mpsc::Sender<StreamEvent>,
 }
 
@@ -67,7 +68,7 @@ impl Streams {
     /// Creates an empty set of streams, and the receiver of their events.
     pub(super) fn new(host: Arc<dyn Host>) -> (Self, mpsc::Receiver<StreamEvent>) {
         let (events, receiver) = mpsc::channel(MAX_EVENTS);
-        (Self { host, tasks: JoinSet::new(), open: HashMap::new(), events }, receiver)
+        (Self { host, tasks: JoinSet::new(), open: BTreeMap::new(), events }, receiver)
     }
 
     pub(super) fn connect(&mut self, id: StreamId, to: SocketAddr) {

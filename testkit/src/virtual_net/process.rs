@@ -211,6 +211,12 @@ impl Host for Process {
         Ok(())
     }
 
+    /// Runs the work at once. A thread would finish at a random place among the tasks of this instant.
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        work();
+        Ok(())
+    }
+
     fn poll_running(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if !state.is_stopped || IGNORES_PAUSES.try_with(|()| ()).is_ok() {
