@@ -106,6 +106,33 @@ fn refunds_share_their_headers_and_stay_with_their_admissions() {
     }
 }
 
+/// A step that spills into one more frame pays a whole frame of the budget for a few deltas.
+#[test]
+fn step_fits_into_its_frames_despite_the_headers_of_refunds_and_scopes() {
+    let quota = Quota::per_calendar(1_000, Window::Month);
+    for (scopes, is_refund) in [(1, false), (1, true), (40, false)] {
+        let mut node = Parts::new(1, &[2]);
+        // At the pace of 16 nodes, a step has two frames.
+        node.publish.set_peers(15);
+        let updates = |node: &Parts, keys: usize, is_refund| {
+            let update = |key: usize| {
+                // Each scope has ten keys in a row.
+                let scope = node.core.replica.table.scopes().get_or_add(&(key / 10 % scopes).to_string(), quota);
+                let (digest, quota) = (scope.digest(&key.to_be_bytes()), Some(KeyQuota::new(None, quota)));
+                Unpublished { scope: scope.index(), digest, quota, permits: 3, is_refund, age: Duration::ZERO }
+            };
+            (0..keys).map(update).collect()
+        };
+        for is_refund in [false, is_refund] {
+            let updates = updates(&node, 400, is_refund);
+            flush(&mut node, updates);
+        }
+        let step = node.publisher().filled(0);
+        let updates = updates(&node, step, is_refund);
+        assert_eq!(flush(&mut node, updates).len(), 2, "{scopes} scopes, refunds: {is_refund}");
+    }
+}
+
 /// A refund that waits on a peer cancels only admissions that seem at most 250 ms later.
 #[test]
 fn no_frame_makes_an_admission_seem_later_than_the_tolerance() {

@@ -111,6 +111,8 @@ pub struct DeltaWriter {
     done: Vec<(Tag, Vec<u8>)>,
     /// The current body; empty until the first delta.
     body: Vec<u8>,
+    /// The number of deltas in `body`.
+    len: usize,
     /// The age of the youngest delta in `body`.
     age: Duration,
     /// The age of the oldest delta in `body`.
@@ -123,6 +125,8 @@ pub struct DeltaWriter {
     quota: Option<KeyQuota>,
     /// The number of all deltas, and their bytes without any headers.
     totals: (usize, usize),
+    /// The number of bodies that had no room for the next delta, and the number of their deltas.
+    full: (usize, usize),
 }
 
 impl DeltaWriter {
@@ -145,12 +149,15 @@ impl DeltaWriter {
         debug_assert!(written.is_ok(), "encoding integers cannot fail");
         let follows = self.last.checked_add(1) == Some(delta.version);
         let fits = self.body.len() + Self::group_header(quota) + encoded.len() <= Self::LIMIT;
+        if !fits {
+            self.full = (self.full.0 + 1, self.full.1 + self.len);
+        }
         if self.body.is_empty() || !follows || !fits || quota.is_some() != self.quota.is_some() {
             self.end_body();
             self.body.extend_from_slice(&[0; Self::AGE_LEN]);
             let written = encode(delta.version.raw().saturating_sub(1), &mut self.body);
             debug_assert!(written.is_ok(), "encoding an integer cannot fail");
-            (self.age, self.oldest, self.group) = (age, age, None);
+            (self.len, self.age, self.oldest, self.group) = (0, age, age, None);
         }
         match self.group {
             Some((scope, count_at)) if (scope, self.quota) == (delta.scope, quota) && self.body[count_at] < u8::MAX => {
@@ -165,6 +172,7 @@ impl DeltaWriter {
             }
         }
         self.body.extend_from_slice(&encoded);
+        self.len += 1;
         self.totals = (self.totals.0 + 1, self.totals.1 + encoded.len());
         self.age = self.age.min(age);
         self.oldest = self.oldest.max(age);
@@ -180,6 +188,11 @@ impl DeltaWriter {
 
     /// Returns how many deltas like those added so far fit into one body, on average.
     pub fn per_frame(&self) -> usize {
+        // Only full bodies show how much room the headers of further groups take, such as those of refunds.
+        let (bodies, deltas) = self.full;
+        if let Some(mean) = deltas.checked_div(bodies) {
+            return mean;
+        }
         let (deltas, bytes) = self.totals;
         // The headers of the body and of a group, and the room that the last group's header would need.
         let overhead = Self::BODY_HEADER + 2 * Self::group_header(self.quota);
