@@ -15,6 +15,7 @@ use peerlimit_testkit::sim::play_some_or_all;
 
 use aimed::{Aim, Shape, Target};
 use engines::Engines;
+use limiters::Limiters;
 use load::{Bills, Event, bills, bursts, distance_from_a_change};
 use service::{Case, KEYS, Kind, QUOTA, Service as _, millis};
 
@@ -50,6 +51,16 @@ fn mostly_local_burst_gets_its_quota_beside_a_dead_owner() {
 #[test]
 fn burst_gets_its_quota_after_a_join_through_one_seed() {
     assert_exact("events::burst_gets_its_quota_after", Kind::Exact, Target::AfterJoinBySeed);
+}
+
+/// The former owner's last admissions must count on the newcomer as soon as they arrive. A round trip has 50 requests.
+#[test]
+fn burst_in_a_join_gets_no_more_than_the_requests_of_a_round_trip() {
+    for (kind, most) in [(Kind::Exact, QUOTA + 50), (Kind::MostlyLocal, QUOTA + 15)] {
+        let aim = Aim { target: Target::Join, shape: Shape::Burst, is_busy: false };
+        let admitted: Vec<_> = aim.hits::<Limiters>(Case::of(kind), 0..30).map(|hit| hit.admitted).collect();
+        assert!(admitted.iter().all(|permits| (QUOTA..=most).contains(permits)), "{kind:?}: {admitted:?}");
+    }
 }
 
 #[test]
