@@ -35,11 +35,14 @@ def add_node(api: Api, name: str, cores: int, labels: dict[str, str] | None = No
     api.call("POST", "api/v1/nodes", {"metadata": metadata, "status": {"capacity": room}})
 
 
+def add_volume(api: Api, **spec: object) -> None:
+    spec |= {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
+    api.call("POST", "api/v1/persistentvolumes", {"metadata": {"generateName": "volume-"}, "spec": spec})
+
+
 def add_volumes(api: Api, storage_class: str) -> None:
-    spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
-    spec["storageClassName"] = storage_class
     for _ in range(3):
-        api.call("POST", "api/v1/persistentvolumes", {"metadata": {"generateName": "volume-"}, "spec": spec})
+        add_volume(api, storageClassName=storage_class)
 
 
 def pods_of(namespace: Namespace) -> list[Object]:

@@ -5,7 +5,7 @@ import pathlib
 from collections.abc import Callable
 
 import pods
-from controllers import DNS_CACHE, Nodes, Object, add_volumes, is_ready, pods_of
+from controllers import DNS_CACHE, Nodes, Object, add_volume, is_ready, pods_of
 from guide import PROGRAMS, blocks, changed, section
 from kubernetes import Api, Namespace
 from shell import Shell
@@ -100,7 +100,9 @@ def delete_all_pods(shell: Shell, nodes: Nodes) -> None:
 
 
 def spent_quota_stays_spent(api: Api) -> None:
-    add_volumes(api, storage_class="")
+    # The page's claims have no storage class. Neither have those that earlier checks leave, so reserve the volumes.
+    for number in range(3):
+        add_volume(api, claimRef={"namespace": "default", "name": f"counts-api-{number}"})
     images = {name: pods.BareImage(PROGRAMS / program) for name, program in IMAGES.items()}
     nodes = WatchedNodes(Namespace(api, "default"), images, DNS_CACHE)
     shell = Shell(nodes)
