@@ -1,6 +1,6 @@
 //! An instance whose host has a wrong wall clock.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use serde_json::{Value, json};
 
@@ -31,18 +31,23 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 /// The file that turns the shift on.
 const SWITCH: &str = "shifted";
 
-/// Starts three instances. The clock of the last one is ahead by `seconds`, while the folder has the file [`SWITCH`].
-fn cluster(folder: &Folder, seconds: u64) -> [Server; 3] {
+/// Starts an instance whose clock is ahead by `seconds`, while the folder has the file [`SWITCH`].
+fn shifted(folder: &Folder, rules: &Path, args: &[&str], seconds: u64) -> Server {
     let library = folder.path().join("clock.so");
     let mut compiler = Command::new("cc");
     compiler.args([format!("-DSECONDS={seconds}"), format!("-DSWITCH={:?}", folder.path().join(SWITCH))]);
     compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(folder.write("clock.c", SHIFTED_CLOCK));
     assert!(compiler.status().unwrap().success());
+    Server::start_with(rules, args, &[("LD_PRELOAD", library.to_str().unwrap())])
+}
+
+/// Starts three instances. The last one is [`shifted`].
+fn cluster(folder: &Folder, seconds: u64) -> [Server; 3] {
     let rules = folder.write("rules.yaml", RULES);
     let first = Server::start(&rules, &["--admin=:0"]);
     let args = ["--admin=:0", &format!("--peers={}", first.address("gossip"))];
     let second = Server::start(&rules, &args);
-    let last = Server::start_with(&rules, &args, &[("LD_PRELOAD", library.to_str().unwrap())]);
+    let last = shifted(folder, &rules, &args, seconds);
     [first, second, last]
 }
 
@@ -105,18 +110,32 @@ fn status_blames_the_outvoted_host_and_not_its_peers() {
 
 #[test]
 #[ignore = "needs a C compiler"]
-fn status_shows_a_small_step_while_it_lasts_and_the_log_names_no_quota() {
+fn status_shows_a_small_step_while_it_lasts() {
     let folder = Folder::new();
     let [_first, _second, stepped] = cluster(&folder, 3);
     let is_outvoted = || stepped.command(&["status"]).contains("this host is outvoted by ");
     assert!(!is_outvoted());
     let switch = folder.write(SWITCH, "");
-    stepped.wait_for_log("wall clock jumped", 1);
-    assert!(!stepped.log().contains("quota="));
     eventually("the vote", is_outvoted);
+    stepped.wait_for_log("this host's wall clock differs", 1);
     let millis = stepped.admin("/status")["clock_outvoted_by_millis"].as_u64().unwrap();
     assert!((100..=3_100).contains(&millis), "{millis}");
 
     std::fs::remove_file(switch).unwrap();
     eventually("the end of the correction", || !is_outvoted());
+}
+
+/// The instance is alone, because a vote can correct a step before any window is chosen by it. That is no jump.
+#[test]
+#[ignore = "needs a C compiler"]
+fn warning_about_a_jump_names_no_quota() {
+    let folder = Folder::new();
+    let stepped = shifted(&folder, &folder.write("rules.yaml", RULES), &[], 3);
+    assert_eq!(stepped.ask("user", "ann", 1), (200, 4));
+    folder.write(SWITCH, "");
+    eventually("a request after the jump", || {
+        stepped.ask("user", "ann", 1);
+        stepped.log().contains("wall clock jumped")
+    });
+    assert!(!stepped.log().contains("quota="));
 }
