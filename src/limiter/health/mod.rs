@@ -25,7 +25,8 @@ use super::{Limiter, SnapshotHealth};
 #[non_exhaustive]
 pub struct Health {
     /// All that keeps this node from sharing and enforcing its limits right now, each with its remedy. It is empty when
-    /// all is well, and has at most one entry of each kind. Past losses show only in counters such as `partial_merges`.
+    /// all is well. Each kind has at most one entry, except [`ExactTrouble`](crate::ProblemKind::ExactTrouble), which has
+    /// one for each cause. Past losses show only in counters such as `partial_merges`.
     pub problems: Vec<Problem>,
     /// Whether [`Limiter::ready`] has resolved.
     pub ready: bool,
