@@ -7,9 +7,11 @@
 //! | `sickness` | the life of a sick member |
 //! | `grid` | one test for each sickness, in which all calls go to the healthy nodes |
 //! | `serving` | nodes that get calls although they lack the counts |
+//! | `restarts` | restarts of a node that waits for the counts |
 
 mod clients;
 mod grid;
+mod restarts;
 mod service;
 mod serving;
 mod sickness;
