@@ -109,7 +109,7 @@ impl Limiter {
     /// - The node takes keys if each such member leaves, is silent, or lacks the scope. About one burst can exceed its
     ///   quota at that moment. <!-- test: scope_that_only_the_waiting_nodes_have_gets_owners -->
     /// - If TCP is blocked between all nodes, the oldest one owns all keys. If all other nodes restart from their
-    ///   snapshots, a node without TCP is the oldest. Stop it first, or it can take their keys without their counts.
+    ///   snapshots, a node without TCP is the oldest. Stop it first, or it can take all keys without their counts.
     /// - After a partition, the keys that only such a node has spent can pass until it has synced with a peer.
     ///
     /// If the node gets requests, it still admits the keys whose bans it lacks. Nodes compare their starts by the wall

@@ -160,26 +160,47 @@ async fn node_that_outlives_a_rolling_restart_leaves_its_keys_to_the_successors(
     }
 }
 
+/// Spends 32 keys, and restarts all healthy nodes from their snapshots. Also returns a node without TCP that has stayed.
+async fn restore_beside_a_stuck_node(size: usize) -> (Service, Node) {
+    let mut service = Service::start(network(), size).await;
+    spend(&service, 32).await;
+    let stuck = join_without_counts(&service, 1).await.remove(0);
+    let mut stopped = Vec::new();
+    for node in service.healthy.drain(..) {
+        node.close().await;
+        stopped.push((node.process.successor(), node.limiter.snapshot()));
+    }
+    for (process, snapshot) in stopped {
+        let builder = service.builder().discover(vec![stuck.process.addr()]).restore(snapshot);
+        service.healthy.push(Node::start(process, builder, Program::CURRENT).await);
+    }
+    sleep(SECS(30)).await;
+    (service, stuck)
+}
+
 #[tokio::test(start_paused = true)]
 async fn idle_node_that_outlives_a_stop_of_all_leaves_its_keys_to_the_restored_nodes() {
     for size in [1, 3] {
-        let mut service = Service::start(network(), size).await;
-        spend(&service, 32).await;
-        let stuck = join_without_counts(&service, 1).await.remove(0);
-        let mut stopped = Vec::new();
-        for node in service.healthy.drain(..) {
-            node.close().await;
-            stopped.push((node.process.successor(), node.limiter.snapshot()));
-        }
-        for (process, snapshot) in stopped {
-            let builder = service.builder().discover(vec![stuck.process.addr()]).restore(snapshot);
-            service.healthy.push(Node::start(process, builder, Program::CURRENT).await);
-        }
-        sleep(SECS(30)).await;
+        let (service, _stuck) = restore_beside_a_stuck_node(size).await;
         for node in &service.healthy {
             assert_eq!((node.limiter.members().len(), ask_for_spent(node, 32).await), (size + 1, 0));
         }
     }
+}
+
+/// The restored nodes cannot tell that the oldest member lacks the counts, so they decline its requests.
+#[tokio::test(start_paused = true)]
+async fn serving_node_that_outlives_a_stop_of_all_takes_all_keys_until_it_stops() {
+    let (service, stuck) = restore_beside_a_stuck_node(3).await;
+    for kind in Kind::FAILING_OPEN {
+        assert!(stuck.limits[&kind].month.check("other").await.unwrap().allowed);
+    }
+    sleep(SECS(1)).await;
+    let spent = 32 * Kind::FAILING_OPEN.len();
+    assert_eq!(ask_for_spent(service.node(0), 32).await, spent, "the pages warn of a loss that no longer happens");
+    stuck.close().await;
+    sleep(SECS(1)).await;
+    assert_eq!(ask_for_spent(service.node(0), 32).await, 0);
 }
 
 #[tokio::test(start_paused = true)]
