@@ -79,16 +79,9 @@ class Listing:
             if use and use["is_glob"]:
                 yield from self.walk(item, prefix, inner_gates, inner_hidden)
                 continue
-            yield prefix + name, self.aliased(item), features(*inner_gates), inner_hidden
+            yield prefix + name, item, features(*inner_gates), inner_hidden
             if "module" in item["inner"]:
                 yield from self.walk(item, f"{prefix}{name}::", inner_gates, inner_hidden)
-
-    def aliased(self, item):
-        """Returns the type behind a plain alias, because a renamed type keeps its old name as an alias."""
-        target = item["inner"].get("type_alias", {}).get("type", {}).get("resolved_path")
-        if target and target["args"] is None and str(target["id"]) in self.doc["index"]:
-            return self.aliased(self.item(target["id"]))
-        return item
 
     def lines(self):
         """Returns each fact once, sorted so that the facts of an item stand together."""

@@ -4,7 +4,8 @@
 //! these programs make no request that could end a former plan. Both kinds of program make the same calls for one key,
 //! so the node tells them apart by their other calls in the scope.
 //!
-//! The rule only serves programs that are older than `apply_quota`.
+//! Without the rule, a program that only peeks and charges would get wrong results: a key would keep its former quota
+//! after its plan has ended.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
