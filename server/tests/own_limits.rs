@@ -129,8 +129,9 @@ async fn limits_apply_while_other_quotas_fill_the_limiter() {
     held.extend(others.map_while(Result::ok));
     let result = rig.try_decide(&[with_limit("id=3", 5, Unit::Week)], 1).await;
     assert!(matches!(result, Err(RequestError::Internal(_))), "{result:?} beside {} limits", held.len());
-    rig.load(&[daily("key: id", 9, "")]);
-    assert_limit(&rig, descriptor("id=4"), 9).await;
+    // Token buckets have room of their own.
+    rig.load(&[daily("key: id", 9, "burst: 9")]);
+    assert!(rig.decide("id=4", 9).await.allowed && !rig.decide("id=4", 1).await.allowed);
 }
 
 #[test]
