@@ -40,20 +40,10 @@ impl InvalidSetting {
 /// Invalid bytes become U+FFFD, so that a comment in another encoding does no harm. The text may hold secrets, so its
 /// buffer never grows, and is overwritten when it is dropped.
 pub(crate) fn decode_text(bytes: &[u8]) -> Zeroizing<String> {
-    let (rest, unit): (_, fn([u8; 2]) -> u16) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
-        _ => {
-            let parts = bytes
-                .utf8_chunks()
-                .flat_map(|chunk| [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "\u{fffd}" }]);
-            let mut text = Zeroizing::new(String::with_capacity(parts.clone().map(str::len).sum()));
-            text.extend(parts);
-            return text;
-        }
-    };
-    let units = rest.chunks(2).map(|pair| pair.try_into().map_or(0xfffd, unit));
-    let mut text = Zeroizing::new(String::with_capacity(units.len() * 3));
-    text.extend(char::decode_utf16(units).map(|char| char.unwrap_or(char::REPLACEMENT_CHARACTER)));
+    let mut decoder = encoding_rs::UTF_8.new_decoder();
+    // The bound is `None` only for more bytes than fit into memory.
+    let mut text = Zeroizing::new(String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or(0)));
+    let (result, ..) = decoder.decode_to_string(bytes, &mut text, true);
+    debug_assert_eq!(result, encoding_rs::CoderResult::InputEmpty);
     text
 }

@@ -39,9 +39,9 @@ impl Text {
         let mut bytes = Vec::new();
         File::open(path)?.take(MAX_FILE_LEN + 1).read_to_end(&mut bytes)?;
         ensure!(bytes.len() as u64 <= MAX_FILE_LEN, "the file must have at most {MAX_FILE_LEN} bytes");
-        ensure!(!bytes.contains(&0), "the file must be text in UTF-8, but is binary or in UTF-16");
         // Joined files may have a byte order mark in the middle.
-        let content = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
+        let content = encoding_rs::UTF_8.decode(&bytes).0.replace('\u{feff}', "");
+        ensure!(!content.contains('\0'), "the file must be text, but is binary, or UTF-16 without a byte order mark");
         let lines: Vec<_> = content.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).collect();
         Ok(Self { path: path.to_owned(), content: lines.join("\n") })
     }

@@ -85,7 +85,9 @@ fn invalid_bans_change_nothing() {
     for (method, descriptor, status, cause) in [
         ("PUT", "web/user=ann", 400, "duration=1h"),
         ("PUT", "web/user=ann?duration=1h&duration=2h", 400, "one query parameter"),
-        ("PUT", "web/user=ann?duration=soon", 400, "invalid duration \"soon\""),
+        ("PUT", "web/user=ann?duration=soon", 400, "duration: \"soon\" is not a duration"),
+        ("PUT", "web/user=ann?duration=1M", 400, "minutes or months"),
+        ("PUT", "web/user=ann?duration=1+30m", 400, "a number has no unit"),
         ("PUT", "web/user=ann?duration=0s", 400, "must be from 1ms"),
         ("PUT", "web/user=ann?duration=31d", 400, "must be from 1ms"),
         ("PUT", "wbe/user=ann?duration=1h", 400, "no rule file has the domain \"wbe\""),

@@ -10,8 +10,6 @@ use std::{
 
 use serde_path_to_error::Segment;
 
-use crate::setting::decode_text;
-
 use super::{
     Config, ConfigError,
     error::shown_name,
@@ -102,7 +100,7 @@ fn parse_file(path: &Path) -> Result<Node, ConfigError> {
     let extension = path.extension().unwrap_or_default();
     let format = Format::EXTENSIONS.iter().find(|(known, _)| extension.eq_ignore_ascii_case(known));
     let (_, format) = format.ok_or_else(|| unreadable("the name must end in .toml, .yaml or .yml".to_owned()))?;
-    format.parse(&decode_text(&bytes)).map_err(unreadable)
+    format.parse(&encoding_rs::UTF_8.decode(&bytes).0).map_err(unreadable)
 }
 
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {

@@ -1,9 +1,6 @@
 //! Parsers for the values of settings: quotas, durations, numbers, addresses, choices and lists.
 //!
 //! They also serve deserializers of other crates, because users may embed a `Config` in their own settings.
-//!
-//! humantime is no longer maintained. It stays because its grammar of durations is that of existing settings. It parses
-//! only what operators write: settings, and the server's flags and admin requests.
 
 use std::{
     fmt,
@@ -70,21 +67,7 @@ impl FromText for Quota {
 
 impl FromText for Duration {
     fn from_text(text: &str) -> Result<Self, String> {
-        if text.split(|char: char| !char.is_alphabetic()).any(|unit| unit == "M") {
-            return Err(format!("{text:?} is ambiguous: M can mean minutes or months; write \"min\" or \"months\""));
-        }
-        let words: Vec<_> = text.split_whitespace().collect();
-        // `humantime` would read "1 30m" as 130 minutes. Only groups of three digits belong to one number.
-        let digits = |word: &str| word.bytes().take_while(u8::is_ascii_digit).count();
-        let lacks_unit =
-            |pair: &[&str]| pair[0].ends_with(|char: char| char.is_ascii_digit()) && !matches!(digits(pair[1]), 0 | 3);
-        let parsed = match words.windows(2).any(lacks_unit) {
-            true => Err("a number has no unit".to_owned()),
-            false => humantime::parse_duration(&words.join(" ").to_lowercase()).map_err(|error| error.to_string()),
-        };
-        parsed.map_err(|error| {
-            format!("{text:?} is not a duration; expected a number and a unit, as in \"200ms\": {error}")
-        })
+        super::duration::parse(text)
     }
 }
 

@@ -1,57 +1,13 @@
 //! The addresses of this host: which one to advertise, and which discovered ones are the node's own.
 
 use std::{
-    fmt, fs, io,
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
 };
 
+use ipnet::IpNet;
+
 use super::Sockets;
-
-/// A range of IP addresses, such as `10.0.0.0/8`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Network {
-    ip: IpAddr,
-    /// The length of the prefix, at most that of `ip`.
-    prefix: u32,
-}
-
-impl Network {
-    /// Parses CIDR notation. The bits after the prefix are ignored.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (ip, prefix) = text.split_once('/')?;
-        let ip: IpAddr = ip.parse().ok()?;
-        let prefix: u32 = prefix.parse().ok()?;
-        (prefix <= if ip.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS }).then_some(Self { ip, prefix })
-    }
-
-    pub(crate) fn is_ipv6(self) -> bool {
-        self.ip.is_ipv6()
-    }
-
-    fn contains(self, ip: IpAddr) -> bool {
-        let common_prefix = match (self.ip, ip) {
-            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
-            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
-            _ => return false,
-        };
-        common_prefix >= self.prefix
-    }
-
-    /// Returns an address in the network. Avoids the first one, which some systems take for a broadcast address.
-    fn sample(self) -> IpAddr {
-        let odd = match self.ip {
-            IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() | 1).into(),
-            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() | 1).into(),
-        };
-        if self.contains(odd) { odd } else { self.ip }
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.ip, self.prefix)
-    }
-}
 
 impl Sockets {
     /// Returns the bound address. If the node is bound to all addresses, returns the address of its outgoing traffic
@@ -66,21 +22,30 @@ impl Sockets {
     }
 
     /// Returns an address in `network` at which these sockets receive. Prefers the one that the system routes from.
-    pub(crate) fn address_in(&self, network: Network) -> Option<SocketAddr> {
+    pub(crate) fn address_in(&self, network: IpNet) -> Option<SocketAddr> {
         let local = self.local_addr();
         if !local.ip().is_unspecified() {
-            return network.contains(local.ip().to_canonical()).then_some(local);
+            return network.contains(&local.ip().to_canonical()).then_some(local);
         }
-        if local.is_ipv4() && network.is_ipv6() {
+        if local.is_ipv4() && network.addr().is_ipv6() {
             return None;
         }
-        let routed = source_address(network.sample()).into_iter().chain(outgoing_addresses(local));
-        let ip = routed.chain(interface_addresses()).find(|ip| {
-            // A wide network such as `0.0.0.0/0` also contains the loopback addresses, which other hosts cannot reach.
-            network.contains(*ip) && ip.is_loopback() == network.ip.is_loopback() && is_usable(*ip)
-        })?;
+        // A wide network such as `0.0.0.0/0` also contains the loopback addresses, which other hosts cannot reach.
+        let fits =
+            |ip: &IpAddr| network.contains(ip) && ip.is_loopback() == network.addr().is_loopback() && is_usable(*ip);
+        let mut routed = source_address(sample(network)).into_iter().chain(outgoing_addresses(local));
+        let ip = routed.find(fits).or_else(|| interface_addresses().into_iter().find(fits))?;
         Some(SocketAddr::new(ip, local.port()))
     }
+}
+
+/// Returns an address in the network. Avoids the first one, which some systems take for a broadcast address.
+fn sample(network: IpNet) -> IpAddr {
+    let odd = match network.addr() {
+        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() | 1).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() | 1).into(),
+    };
+    if network.contains(&odd) { odd } else { network.addr() }
 }
 
 /// The result of discovery, sorted by what a node can do with each address.
@@ -155,28 +120,13 @@ fn is_usable(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Returns the addresses of all interfaces on Linux, and none on other systems. The portable way, `getifaddrs`, would
-/// need unsafe code or one more dependency in every build.
+/// Returns the addresses of all interfaces, in ascending order.
 fn interface_addresses() -> Vec<IpAddr> {
-    // A file is missing on other systems, and if its IP family is disabled.
-    let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
-    parse_interfaces(&read("fib_trie"), &read("if_inet6"))
-}
-
-/// Returns the local addresses in the two files of Linux with these names, in ascending order.
-fn parse_interfaces(fib_trie: &str, if_inet6: &str) -> Vec<IpAddr> {
-    let mut addrs = Vec::new();
-    // Each leaf of the trie is an address, followed by one line for each of its routes.
-    let mut leaf = None;
-    for line in fib_trie.lines().map(str::trim) {
-        if let Some(ip) = line.strip_prefix("|-- ") {
-            leaf = ip.parse::<IpAddr>().ok();
-        } else if line.starts_with("/32 host LOCAL") {
-            addrs.extend(leaf);
-        }
-    }
-    let v6 = if_inet6.lines().filter_map(|line| u128::from_str_radix(line.split(' ').next()?, 16).ok());
-    addrs.extend(v6.map(|bits| IpAddr::V6(Ipv6Addr::from_bits(bits))));
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list the network interfaces; set `advertise`, or allow sockets of AF_NETLINK");
+        Vec::new()
+    });
+    let mut addrs: Vec<_> = interfaces.iter().map(if_addrs::Interface::ip).collect();
     addrs.sort_unstable();
     addrs.dedup();
     addrs
@@ -187,43 +137,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn network_contains_exactly_the_addresses_with_its_prefix() {
-        for (network, inside, outside) in [
-            ("10.0.0.0/8", "10.255.255.255", "11.0.0.0"),
-            ("172.20.3.4/12", "172.16.0.0", "172.32.0.0"),
-            ("10.0.0.2/32", "10.0.0.2", "10.0.0.3"),
-            ("0.0.0.0/0", "203.0.113.1", "::1"),
-            ("fdaa::/16", "fdaa:0:1::2", "fdab::"),
-            ("fd00::2/128", "fd00::2", "fd00::3"),
+    fn sample_is_inside_its_network_and_avoids_the_first_address() {
+        for (network, expected) in [
+            ("10.0.0.0/8", "10.0.0.1"),
+            ("172.20.3.4/12", "172.20.3.5"),
+            ("10.0.0.2/32", "10.0.0.2"),
+            ("fdaa::/16", "fdaa::1"),
+            ("fd00::2/128", "fd00::2"),
         ] {
-            let network = Network::parse(network).unwrap();
-            assert!(network.contains(inside.parse().unwrap()) && network.contains(network.sample()), "{network}");
-            assert!(!network.contains(outside.parse().unwrap()), "{network}");
+            assert_eq!(sample(network.parse().unwrap()).to_string(), expected);
         }
-    }
-
-    #[test]
-    fn only_local_routes_are_interface_addresses() {
-        let fib_trie = "Main:
-      +-- 0.0.0.0/0 3 0 5
-         |-- 0.0.0.0
-            /0 universe UNICAST
-         +-- 10.1.2.0/24 2 0 2
-            |-- 10.1.2.0
-               /24 link UNICAST
-            |-- 10.1.2.3
-               /32 host LOCAL
-            |-- 10.1.2.255
-               /32 link BROADCAST
-         |-- 127.0.0.0
-            /8 host LOCAL
-    Local:
-            |-- 10.1.2.3
-               /32 host LOCAL
-    ";
-        let if_inet6 = "fdaa0000000000000000000000000002 02 70 00 80     eth0\n";
-        let found: Vec<_> = parse_interfaces(fib_trie, if_inet6).iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["10.1.2.3", "fdaa::2"]);
     }
 
     #[test]

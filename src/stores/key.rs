@@ -1,5 +1,6 @@
 //! Encodes keys as text that is safe to send to Redis and memcached.
 
+use data_encoding::HEXLOWER;
 use ring::digest;
 
 use crate::setting::InvalidSetting;
@@ -10,7 +11,6 @@ pub(super) const MAX_NAME: usize = 64;
 const MAX_PLAIN_LEN: usize = 64;
 /// Number of SHA-256 bytes kept for a hashed key. At 160 bits, finding a collision is infeasible.
 const DIGEST_BYTES: usize = 20;
-const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// Maximum length of the text that [`write`] appends.
 pub(super) const MAX_LEN: usize = 1 + MAX_PLAIN_LEN;
 
@@ -26,9 +26,7 @@ pub(super) fn write(key: &[u8], out: &mut String) {
         }
         _ => {
             out.push('#');
-            for byte in &digest::digest(&digest::SHA256, key).as_ref()[..DIGEST_BYTES] {
-                out.extend([byte >> 4, byte & 15].map(|digit| char::from(HEX_DIGITS[usize::from(digit)])));
-            }
+            HEXLOWER.encode_append(&digest::digest(&digest::SHA256, key).as_ref()[..DIGEST_BYTES], out);
         }
     }
 }

@@ -54,8 +54,8 @@ enum AdminError {
     Range(IpNet),
     #[error("expected one query parameter, such as duration=1h")]
     NoDuration,
-    #[error("invalid duration {0:?}: {1}")]
-    Duration(String, humantime::DurationError),
+    #[error("duration: {0}")]
+    Duration(String),
     #[error("the only query parameter is `{0}`, and it may appear once")]
     Query(&'static str),
     #[error("limit is {}, must be such as 1000/month or 5/15minute", quoted(.0))]

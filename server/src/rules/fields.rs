@@ -1,7 +1,5 @@
 //! The fields of a mapping in a rule file, and the types of their values.
 
-use std::rc::Rc;
-
 use crate::quoted;
 
 use super::yaml::{self, Fault, Field, Value, fault};
@@ -68,7 +66,7 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&'a yaml::Node> {
-        self.find(name).map(|field| &*field.node).filter(|node| !matches!(node.value, Value::Null))
+        self.find(name).map(|field| &field.node).filter(|node| !matches!(node.value, Value::Null))
     }
 
     /// Returns an error at the line of a field, or at the start of the mapping if the field is missing.
@@ -76,7 +74,7 @@ impl<'a> Fields<'a> {
         fault(self.find(name).map_or(self.line, |field| field.line), cause)
     }
 
-    pub(super) fn list(&self, name: &str) -> Result<&'a [Rc<yaml::Node>], Fault> {
+    pub(super) fn list(&self, name: &str) -> Result<&'a [yaml::Node], Fault> {
         match self.get(name) {
             None => Ok(&[]),
             Some(yaml::Node { value: Value::List(items), .. }) => Ok(items),
@@ -91,7 +89,7 @@ impl<'a> Fields<'a> {
         if text.len() > MAX_TEXT {
             return Err(self.fault(name, format!("`{name}` has {} bytes, must have at most {MAX_TEXT}", text.len())));
         }
-        Ok(Some(text.as_str()).filter(|text| !text.is_empty()))
+        Ok(Some(&**text).filter(|text| !text.is_empty()))
     }
 
     pub(super) fn required_text(&self, name: &str) -> Result<&'a str, Fault> {

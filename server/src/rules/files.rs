@@ -66,7 +66,8 @@ impl Files {
     pub fn parse(&self, dialect: Dialect) -> Result<RuleSet, LoadError> {
         let mut parser = Parser::new(dialect);
         for (path, bytes) in &self.contents {
-            parser.add(&shown(path), decode(bytes));
+            // Invalid bytes become U+FFFD, which is harmless in a comment.
+            parser.add(&shown(path), &encoding_rs::UTF_8.decode(bytes).0);
         }
         Ok(RuleSet { fingerprint: self.fingerprint(), ..parser.finish()? })
     }
@@ -117,20 +118,6 @@ impl Files {
         self.contents.push((path.to_owned(), bytes));
         Ok(())
     }
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark. Invalid bytes become U+FFFD, which is harmless in a comment.
-fn decode(bytes: &[u8]) -> Result<String, &'static str> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
-    };
-    // The YAML parser would take it for the end of the file, and drop the rules after it.
-    if text.contains('\0') { Err("the file contains a zero byte; save it as UTF-8") } else { Ok(text) }
 }
 
 fn shown(path: &Path) -> String {

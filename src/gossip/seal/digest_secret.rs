@@ -5,6 +5,7 @@
 
 use std::ops::RangeInclusive;
 
+use encoding_rs::{Encoding, UTF_8};
 use zeroize::Zeroizing;
 
 use crate::crdt::DigestKey;
@@ -65,6 +66,6 @@ fn contains_secret(line: &str) -> bool {
 /// Returns whether the bytes are UTF-16 text, as Windows PowerShell writes it. Random bytes may also begin like a byte
 /// order mark, but they contain few zeros.
 fn is_utf16(bytes: &[u8]) -> bool {
-    matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
+    Encoding::for_bom(bytes).is_some_and(|(encoding, _)| encoding != UTF_8)
         && bytes.iter().filter(|byte| **byte == 0).count() > bytes.len() / 3
 }

@@ -2,6 +2,7 @@
 
 use std::{fmt, io, sync::Arc};
 
+use data_encoding::{BASE64_NOPAD, HEXLOWER_PERMISSIVE};
 use zeroize::Zeroizing;
 
 use crate::crdt::DigestKey;
@@ -274,51 +275,23 @@ pub(super) fn without_comment(line: &str) -> &str {
 
 /// Reads a secret in hexadecimal or base64 (RFC 4648). The length of the text shows which of the two forms it has.
 pub(super) fn parse(text: &str, line: usize) -> Result<Secret, SecretError> {
-    if text.chars().count() == 2 * SECRET_LEN {
-        return unpack::<4>(text, line, |char| char.to_digit(16));
-    }
     // The base64 form of 32 bytes has 43 characters and one `=`, which may be left out.
     let unpadded = text.strip_suffix('=').unwrap_or(text);
-    let length = unpadded.chars().count();
-    if length != 43 {
-        return Err(SecretError::Length { line, length });
-    }
-    unpack::<6>(unpadded, line, |char| {
-        let value = match char {
-            'A'..='Z' => u32::from(char) - u32::from('A'),
-            'a'..='z' => u32::from(char) - u32::from('a') + 26,
-            '0'..='9' => u32::from(char) - u32::from('0') + 52,
-            '+' | '-' => 62,
-            '/' | '_' => 63,
-            _ => return None,
-        };
-        Some(value)
-    })
-}
-
-/// Decodes text with `BITS` bits per character, most significant first. Rejects non-canonical text, in which the unused
-/// bits of the last character are not 0.
-fn unpack<const BITS: u32>(
-    text: &str,
-    line: usize,
-    value: impl Fn(char) -> Option<u32>,
-) -> Result<Secret, SecretError> {
+    let (encoding, length) = match (text.chars().count(), unpadded.chars().count()) {
+        (length @ 64, _) => (&HEXLOWER_PERMISSIVE, length),
+        (_, length @ 43) => (&BASE64_NOPAD, length),
+        (_, length) => return Err(SecretError::Length { line, length }),
+    };
+    let to_standard = |byte| match byte {
+        b'-' => b'+',
+        b'_' => b'/',
+        _ => byte,
+    };
+    // A character of several bytes is invalid. The first one begins within these bytes, so its column is right.
+    let symbols = Zeroizing::new(Vec::from_iter(text.bytes().take(length).map(to_standard)));
     let mut secret = Zeroizing::new([0; SECRET_LEN]);
-    let mut bytes = secret.iter_mut();
-    let mut bits = Zeroizing::new(0_u32);
-    let mut held = 0;
-    let mut column = 0;
-    for char in text.chars() {
-        column += 1;
-        *bits = *bits << BITS | value(char).ok_or(SecretError::Character { line, column })?;
-        held += BITS;
-        if held >= 8
-            && let Some(byte) = bytes.next()
-        {
-            held -= 8;
-            *byte = (*bits >> held) as u8;
-            *bits &= (1 << held) - 1;
-        }
+    match encoding.decode_mut(&symbols, &mut *secret) {
+        Ok(_) => Ok(secret),
+        Err(partial) => Err(SecretError::Character { line, column: partial.error.position + 1 }),
     }
-    if *bits == 0 { Ok(secret) } else { Err(SecretError::Character { line, column }) }
 }

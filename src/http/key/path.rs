@@ -1,8 +1,9 @@
 //! Keys from the method and the path of a request.
 
 use http::{Method, Uri};
+use percent_encoding::{percent_decode_str, percent_encode_byte};
 
-use super::{KeyExtractor, KeyWriter, from_fn, request::escape};
+use super::{KeyExtractor, KeyWriter, from_fn};
 use crate::http::head::RequestHead;
 
 /// Counts requests by path, without the query.
@@ -96,20 +97,20 @@ static IS_PLAIN: [bool; 256] = {
 /// Writes the one spelling of a path that escapes exactly the bytes that need it, in upper case.
 pub(super) fn write_path(path: &str, key: &mut KeyWriter) {
     let is_plain = |byte: u8| IS_PLAIN[usize::from(byte)];
-    let mut rest = path.as_bytes();
     // Most paths are plain. Without an early exit, the compiler unrolls this loop.
-    if rest.iter().fold(true, |all, byte| all & is_plain(*byte)) {
-        return key.write(rest);
+    if path.bytes().fold(true, |all, byte| all & is_plain(byte)) {
+        return key.write(path);
     }
-    while let Some(&first) = rest.first() {
-        let (byte, length) = escape(rest).map_or((first, 1), |byte| (byte, 3));
-        let is_escaped_slash = byte == b'/' && length > 1;
-        if is_plain(byte) && !is_escaped_slash {
-            key.write([byte]);
-        } else {
-            let digit = |value: u8| b"0123456789ABCDEF"[usize::from(value)];
-            key.write([b'%', digit(byte >> 4), digit(byte & 0xf)]);
+    for (position, segment) in path.split('/').enumerate() {
+        if position != 0 {
+            key.write("/");
         }
-        rest = &rest[length..];
+        for byte in percent_decode_str(segment) {
+            if is_plain(byte) && byte != b'/' {
+                key.write([byte]);
+            } else {
+                key.write(percent_encode_byte(byte));
+            }
+        }
     }
 }

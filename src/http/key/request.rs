@@ -125,25 +125,8 @@ where
     }
 }
 
-/// Decodes the escape sequence at the start of `text`, if there is one.
-pub(super) fn escape(text: &[u8]) -> Option<u8> {
-    let [b'%', high, low, ..] = text else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    // The number has two hexadecimal digits, so it fits into a `u8`.
-    Some((digit(*high)? * 16 + digit(*low)?) as u8)
-}
-
 /// Decodes a name or value of `application/x-www-form-urlencoded`. Invalid escape sequences are kept as they are.
 fn decode_form(text: &str) -> impl Iterator<Item = u8> {
-    let mut rest = text.as_bytes();
-    std::iter::from_fn(move || {
-        let (first, after) = rest.split_first()?;
-        let (byte, after) = match escape(rest) {
-            Some(byte) => (byte, &rest[3..]),
-            None if *first == b'+' => (b' ', after),
-            None => (*first, after),
-        };
-        rest = after;
-        Some(byte)
-    })
+    // `form_urlencoded` would replace the bytes that are not UTF-8, and so give different values one key.
+    text.split('+').flat_map(|part| std::iter::once(b' ').chain(percent_encoding::percent_decode_str(part))).skip(1)
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bytes::Bytes;
+use data_encoding::BASE64_NOPAD;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header::CONTENT_TYPE};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::Refusal;
 use crate::http::grpc::{STATUS, closest_code};
@@ -13,6 +14,8 @@ const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 /// Time to wait before a retry, in milliseconds. A negative value means: do not retry (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
+/// The ASCII bytes that are percent-encoded in a `grpc-message`.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 pub(super) fn response(refusal: &Refusal<'_>, status: StatusCode, content_type: HeaderValue) -> Response<Bytes> {
     let mut response = Response::new(Bytes::new());
@@ -21,31 +24,19 @@ pub(super) fn response(refusal: &Refusal<'_>, status: StatusCode, content_type: 
     let code = closest_code(status);
     let message = refusal.detail();
     headers.insert(&STATUS, HeaderValue::from(u16::from(code)));
-    if let Ok(message) = HeaderValue::try_from(percent_encoded(&message)) {
+    if let Ok(message) = HeaderValue::try_from(utf8_percent_encode(&message, ESCAPED).to_string()) {
         headers.insert(MESSAGE, message);
     }
     if let Some(decision) = refusal.decision() {
         let pushback = decision.retry_after.map(|wait| wait.as_nanos().div_ceil(1_000_000));
         let pushback = pushback.map_or(-1, |millis| i64::try_from(millis).unwrap_or(i64::MAX));
         headers.insert(PUSHBACK, HeaderValue::from(pushback));
-        let details = decision.retry_after.map(|wait| STANDARD_NO_PAD.encode(status_with_retry(code, &message, wait)));
+        let details = decision.retry_after.map(|wait| BASE64_NOPAD.encode(&status_with_retry(code, &message, wait)));
         if let Some(Ok(details)) = details.map(HeaderValue::try_from) {
             headers.insert(DETAILS, details);
         }
     }
     response
-}
-
-/// Percent-encodes a `grpc-message` value: escapes `%` and all bytes outside printable ASCII.
-fn percent_encoded(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b' '..=b'~' if byte != b'%' => encoded.push(char::from(byte)),
-            _ => encoded.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    encoded
 }
 
 /// Encodes a `google.rpc.Status` with one detail, a `google.rpc.RetryInfo`.

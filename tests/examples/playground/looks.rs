@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use super::page::Page;
@@ -75,7 +75,7 @@ impl Page {
     async fn screenshot(&self, name: &str) -> u32 {
         let params = json!({ "format": "png", "captureBeyondViewport": true });
         let answer = self.browser.devtools("Page.captureScreenshot", params).await;
-        let png = STANDARD.decode(answer["data"].as_str().unwrap()).unwrap();
+        let png = BASE64.decode(answer["data"].as_str().unwrap().as_bytes()).unwrap();
         fs::write(Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("playground-{name}.png")), &png).unwrap();
         // A PNG file stores its width at byte offset 16.
         u32::from_be_bytes(png[16..20].try_into().unwrap())

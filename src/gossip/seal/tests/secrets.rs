@@ -54,6 +54,8 @@ fn errors_name_the_line_and_never_show_the_secret() {
             "secret in line 2 has 9 characters, expected 64 (hexadecimal) or 43 (base64 without the `=`); create a secret \
              with `openssl rand -hex 32`",
         ),
+        (text(Secrets::parse(&HEX.replacen('1', "ä", 1))), "secret in line 1 has an invalid character at column 4"),
+        (text(Secrets::parse(&BASE64.replace('8', "€"))), "secret in line 1 has an invalid character at column 43"),
         (text(Secrets::parse(&HEX[1..])), "secret in line 1 has 63 characters, "),
         (text(Secrets::parse(&BASE64.replace('w', "!"))), "secret in line 1 has an invalid character at column 6"),
         (text(Secrets::parse(&format!("\n{}x", &HEX[1..]))), "secret in line 2 has an invalid character at column 64"),
