@@ -33,9 +33,9 @@ pub struct Node {
 pub enum Value {
     Null,
     Text(Rc<str>),
-    List(Rc<[Node]>),
+    List(Rc<Vec<Node>>),
     /// The names are all different. The fields of a `<<` come last.
-    Map(Rc<[Field]>),
+    Map(Rc<Vec<Field>>),
 }
 
 /// An entry of a mapping, with the line of its name.
@@ -64,6 +64,8 @@ pub struct Schema {
     pub max_depth: usize,
     /// The most names, values, lists and mappings.
     pub max_nodes: usize,
+    /// The texts that mean no value, unless they are in quotes.
+    pub nulls: &'static [&'static str],
     /// Returns the text of a name or a value, or the reason why it is invalid.
     pub text: fn(&str, Style) -> Result<&str, String>,
 }
@@ -140,6 +142,12 @@ pub fn parse(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Docume
     }
 }
 
+/// Unlike a shared slice, the result lets its last holder free the items one by one.
+fn shared<T>(mut items: Vec<T>) -> Rc<Vec<T>> {
+    items.shrink_to_fit();
+    Rc::new(items)
+}
+
 /// The measures of a node with all aliases expanded.
 #[derive(Clone, Copy, Default)]
 struct Extent {
@@ -195,8 +203,8 @@ impl Tree<'_> {
                 return if depth + extent.height > max_depth { Err(too_deep()) } else { Ok(node.clone()) };
             }
             _ if depth == max_depth => return Err(too_deep()),
-            Event::SequenceStart(anchor, _) => (Value::List(self.list(depth + 1, &mut extent)?.into()), anchor),
-            Event::MappingStart(anchor, _) => (Value::Map(self.map(depth + 1, &mut extent)?.into()), anchor),
+            Event::SequenceStart(anchor, _) => (Value::List(shared(self.list(depth + 1, &mut extent)?)), anchor),
+            Event::MappingStart(anchor, _) => (Value::Map(shared(self.map(depth + 1, &mut extent)?)), anchor),
             _ => return Err(Cause::Syntax("expected a value".to_owned()).at(at)),
         };
         let node = Node { line: at.line(), value };
@@ -213,7 +221,7 @@ impl Tree<'_> {
             TScalarStyle::SingleQuoted | TScalarStyle::DoubleQuoted => Style::Quoted,
             TScalarStyle::Literal | TScalarStyle::Folded => Style::Block,
         };
-        if style == Style::Plain && may_be_null && matches!(text, "" | "~" | "null" | "Null" | "NULL") {
+        if style == Style::Plain && may_be_null && self.schema.nulls.contains(&text) {
             return Ok(Value::Null);
         }
         Ok(Value::Text((self.schema.text)(text, style)?.into()))
