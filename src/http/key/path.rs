@@ -1,7 +1,7 @@
 //! Keys from the method and the path of a request.
 
 use http::{Method, Uri};
-use percent_encoding::{percent_decode_str, percent_encode_byte};
+use percent_encoding::{percent_decode, percent_encode_byte};
 
 use super::{KeyExtractor, KeyWriter, from_fn};
 use crate::http::head::RequestHead;
@@ -101,16 +101,18 @@ pub(super) fn write_path(path: &str, key: &mut KeyWriter) {
     if path.bytes().fold(true, |all, byte| all & is_plain(byte)) {
         return key.write(path);
     }
-    for (position, segment) in path.split('/').enumerate() {
-        if position != 0 {
-            key.write("/");
+    let mut rest = path.as_bytes();
+    loop {
+        // A slash that is not escaped is plain, so `%2F` remains distinct.
+        let (plain, odd) = rest.split_at(rest.iter().position(|byte| !is_plain(*byte)).unwrap_or(rest.len()));
+        key.write(plain);
+        let Some(byte) = percent_decode(odd).next() else { return };
+        if is_plain(byte) && byte != b'/' {
+            key.write([byte]);
+        } else {
+            key.write(percent_encode_byte(byte));
         }
-        for byte in percent_decode_str(segment) {
-            if is_plain(byte) && byte != b'/' {
-                key.write([byte]);
-            } else {
-                key.write(percent_encode_byte(byte));
-            }
-        }
+        let is_escape = matches!(odd, [b'%', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit());
+        rest = &odd[if is_escape { 3 } else { 1 }..];
     }
 }

@@ -1,8 +1,9 @@
 //! Keys from the contents of a request.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use http::{HeaderName, header::AUTHORIZATION};
+use percent_encoding::percent_decode_str;
 
 use super::{KeyError, KeyExtractor, KeyWriter};
 use crate::http::head::RequestHead;
@@ -65,9 +66,9 @@ pub fn query(name: impl Into<Arc<str>>) -> impl KeyExtractor + Clone {
     from_fn(move |head, key| {
         let query = head.uri().query().unwrap_or_default();
         let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let pair = pairs.find(|(found, value)| !value.is_empty() && decode_form(found).eq(name.bytes()));
+        let pair = pairs.find(|(found, value)| !value.is_empty() && *decode_form(found) == *name.as_bytes());
         let (_, value) = pair.ok_or_else(|| KeyError::NoQuery(Arc::clone(&name)))?;
-        decode_form(value).for_each(|byte| key.write([byte]));
+        key.write(decode_form(value));
         Ok(())
     })
 }
@@ -126,7 +127,11 @@ where
 }
 
 /// Decodes a name or value of `application/x-www-form-urlencoded`. Invalid escape sequences are kept as they are.
-fn decode_form(text: &str) -> impl Iterator<Item = u8> {
+fn decode_form(text: &str) -> Cow<'_, [u8]> {
     // `form_urlencoded` would replace the bytes that are not UTF-8, and so give different values one key.
-    text.split('+').flat_map(|part| std::iter::once(b' ').chain(percent_encoding::percent_decode_str(part))).skip(1)
+    match text.bytes().fold((false, false), |(plus, escape), byte| (plus | (byte == b'+'), escape | (byte == b'%'))) {
+        (false, false) => text.as_bytes().into(),
+        (false, true) => percent_decode_str(text).into(),
+        (true, _) => Cow::<[u8]>::from(percent_decode_str(&text.replace('+', " "))).into_owned().into(),
+    }
 }
