@@ -20,8 +20,7 @@ pub enum StartError {
         addr: SocketAddr,
     },
     /// The node cannot determine which address to advertise, so you must set one. This happens if the node is bound to
-    /// a wildcard address and the system has no route to the outside. On Linux, a host with only one address needs no
-    /// such route.
+    /// a wildcard address and the system has no route to the outside. A host with only one address needs no such route.
     #[error(
         "cannot choose an address to advertise for {bind}: no usable default route; set `advertise` or `advertise_network`"
     )]
