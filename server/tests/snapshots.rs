@@ -26,7 +26,7 @@ fn each_error_has_the_advice_that_helps() {
     folder.write("damaged", "not a snapshot");
     folder.write("folder/file", "");
     let secrets = ["a", "b"].map(|letter| folder.write(letter, letter.repeat(64)));
-    let mut saving = Server::spawn(command(&folder, "counts").arg("--secret-file").arg(&secrets[0])).ready();
+    let mut saving = Server::spawn(command(&folder, "counts").env(DIGEST_SECRET, &secrets[0])).ready();
     saving.signal("TERM");
     assert!(saving.wait_for_exit().success());
 
@@ -37,10 +37,31 @@ fn each_error_has_the_advice_that_helps() {
         ("folder/file/counts", [false; 2]),
         ("folder", [false; 2]),
     ] {
-        let error = error(command(&folder, snapshot).arg("--secret-file").arg(&secrets[1]));
+        let error = error(command(&folder, snapshot).env(DIGEST_SECRET, &secrets[1]));
         assert_eq!([ON_BAD_SNAPSHOT, DIGEST_SECRET].map(|name| error.contains(name)), advice, "{error}");
         assert!(error.contains(snapshot), "{error}");
     }
+}
+
+#[test]
+fn a_snapshot_beside_a_secret_needs_a_digest_secret() {
+    let folder = Folder::new();
+    let secret = folder.write("secret", "a".repeat(64));
+    let with_secret = || {
+        let mut command = command(&folder, "counts");
+        command.arg("--secret-file").arg(&secret);
+        command
+    };
+    let check = |command: &mut Command| command.args(["check", "a.yaml", "--merge-domains"]).output().unwrap();
+    let checked = check(&mut with_secret());
+    assert!(!checked.status.success());
+    for error in [error(&mut with_secret()), String::from_utf8(checked.stderr).unwrap()] {
+        assert!(error.contains("use a copy of the secret in use") && error.contains(DIGEST_SECRET), "{error}");
+    }
+    let copy = folder.write("digest", "a".repeat(64));
+    let checked = check(with_secret().env(DIGEST_SECRET, &copy));
+    assert!(checked.status.success(), "{checked:?}");
+    Server::spawn(with_secret().env(DIGEST_SECRET, &copy)).ready();
 }
 
 #[test]

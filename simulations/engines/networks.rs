@@ -98,11 +98,15 @@ fn closed_tcp_port_is_reported_once_until_it_opens() {
 #[test]
 fn crashed_peers_are_not_mistaken_for_a_closed_tcp_port() {
     for (count, survivors) in [(2, 1), (4, 2), (8, 1), (8, 2)] {
-        let mut net = Net::seeded(count);
-        net.nodes.truncate(survivors);
-        net.wait(40);
-        assert!(net.nodes[0].engine.stats().syncs_failed > 0);
-        assert_eq!(net.count_events("SyncFailing"), 0, "{survivors} of {count} survive");
+        // The crashes meet the probes and the exchanges at different moments.
+        for delay in (0..60).map(|step| Duration::from_millis(step * 700)) {
+            let mut net = Net::seeded(count);
+            net.run_until(net.now.saturating_add(delay));
+            net.nodes.truncate(survivors);
+            net.wait(40);
+            assert!(delay != Duration::ZERO || net.nodes[0].engine.stats().syncs_failed > 0);
+            assert_eq!(net.count_events("SyncFailing"), 0, "{survivors} of {count} survive after {delay:?}");
+        }
     }
 }
 

@@ -24,4 +24,5 @@ mod slow_owners;
 #[cfg(unix)]
 mod socket_errors;
 mod stalls;
+mod starts;
 mod wall_clocks;

@@ -63,7 +63,7 @@ impl Limiter {
     ///
     /// | If | The node becomes ready |
     /// |---|---|
-    /// | no discovered peer answers | after about two seconds |
+    /// | discovery lists only this node, or no listed peer answers | after about two seconds |
     /// | only other new nodes answer | after half a second |
     /// | the counts keep arriving | when all have arrived |
     /// | discovery or the transfer makes no progress | after ten seconds |
@@ -82,38 +82,40 @@ impl Limiter {
     /// nodes, and every client gets a fresh quota. If the deploy waits for this method, it stalls instead, and the old
     /// nodes keep the counts. The new node decides on requests meanwhile.
     ///
+    /// Each member states over UDP whether it has the counts, so the node knows whom to wait for:
+    ///
     /// | Situation | The wait ends |
     /// |---|---|
-    /// | A peer sends the counts, the cluster is new, or the node has restored counts from a snapshot. | With `ready`, or 250 ms later if discovery lists nothing. |
-    /// | A live member that started at least [`counts_timeout`](super::Builder::counts_timeout) before this node does not send the counts, as with a closed TCP port or another digest secret. | When the fault ends, or with [`waive_counts`](Self::waive_counts). |
-    /// | A member that started later than that does not send the counts, or a member has vanished. | At the latest after `counts_timeout`. |
+    /// | A peer sends the counts, or the cluster is new. | With `ready`, or 250 ms later if discovery lists nothing. |
+    /// | The node has restored a snapshot that is younger than [`counts_timeout`](super::Builder::counts_timeout), or all nodes return from snapshots. | With `ready`. |
+    /// | A member that has ended its own wait does not send the counts, as with a closed TCP port or another digest secret. | When the fault ends, or with [`waive_counts`](Self::waive_counts). |
+    /// | Only members that are waiting too answer, or a member has vanished. | At the latest after `counts_timeout`. |
     /// | Discovery fails, even for one name. | At the latest after `counts_timeout`. |
     /// | A listed address accepts connections but does not answer, as with another secret. | At the latest after `counts_timeout`. |
+    /// | A listed address neither answers nor refuses, as with a late network policy, a stale DNS cache, or a host that is off. | At the latest after 37 seconds. |
     ///
-    /// If both UDP and TCP to a peer are blocked, the peer looks like a node that is not running, and causes no wait.
-    /// If a listed address has accepted connections, but its node is not a member, the port counts as closed once
-    /// connections have timed out for about 30 seconds.
+    /// A snapshot that a node has saved while it was waiting ends no wait. <!-- test: snapshot_of_a_waiting_node_does_not_end_the_wait -->
+    /// The wait also ends, without the counts, if the members that have them stop. If a listed address has accepted
+    /// connections, but its node is not a member, the port counts as closed once connections have timed out for about 30
+    /// seconds.
     ///
     /// The log and [`Health::problems`](super::Health::problems) show why the node waits. The result is
     /// [`CountsStatus::Awaited`] only if the node has stopped, or the process has forked.
     ///
     /// # Owners while a node lacks the counts
     ///
-    /// A node that lacks the counts of a member which started at least five seconds earlier owns no exact keys, and
-    /// admits nothing in a mostly local scope without their owners. That also holds after
-    /// [`waive_counts`](Self::waive_counts), after the `counts_timeout`, with a snapshot, and beside the successors of
-    /// that member. It has these costs:
+    /// A node that lacks the counts of a member owns no exact keys, and admits nothing in a mostly local scope without
+    /// their owners. That also holds after [`waive_counts`](Self::waive_counts), after the `counts_timeout`, and with a
+    /// snapshot. It has these costs:
     ///
     /// - Some calls of all nodes take one more round trip for each such node, or two under `with_quota`. So a timeout of
     ///   50 ms can be too short.
     /// - The node takes keys if each such member leaves, is silent, or lacks the scope. About one burst can exceed its
     ///   quota at that moment. <!-- test: scope_that_only_the_waiting_nodes_have_gets_owners -->
-    /// - If TCP is blocked between all nodes, the oldest one owns all keys. If all other nodes restart from their
-    ///   snapshots, a node without TCP is the oldest. Stop it first, or it can take all keys without their counts.
+    /// - If TCP is blocked between all nodes, the first one owns all keys.
     /// - After a partition, the keys that only such a node has spent can pass until it has synced with a peer.
     ///
-    /// If the node gets requests, it still admits the keys whose bans it lacks. Nodes compare their starts by the wall
-    /// clock, so a node whose clock is behind by more than the age of all members takes itself for the oldest.
+    /// If the node gets requests, it still admits the keys whose bans it lacks.
     ///
     /// # When counts are missing
     ///
@@ -121,8 +123,8 @@ impl Limiter {
     ///   after `counts_timeout`, and warns. <!-- test: failing_discovery_holds_a_node_up_to_the_bound --> `ready` also
     ///   gives up on a silent node that has the counts. The new node warns, and fetches them as soon as it
     ///   can. <!-- test: newcomers_warn_if_the_node_with_the_counts_is_paused -->
-    /// - If discovery lists no other node, or both UDP and TCP are blocked, the node assumes that the cluster is new,
-    ///   and starts without counts.
+    /// - If discovery lists nothing, as after the DNS answer "no such name", or if each listed host refuses connections,
+    ///   the node assumes that the cluster is new.
     /// - If a peer has only just begun to use a scope, for very many keys, its counts are complete only after a few
     ///   seconds.
     pub async fn wait_for_counts(&self) -> CountsStatus {

@@ -3,15 +3,23 @@
 use super::*;
 
 #[test]
-fn node_without_peers_is_ready_immediately() {
+fn node_is_ready_at_once_if_it_finds_nothing_and_listens_if_it_finds_itself() {
     let mut node = Node::new(1, at(0), |_| {});
     let own = node.addr;
     assert_eq!(node.outputs(), Vec::<String>::new());
     node.engine.handle_found(at(5), &[own, own]);
-    assert_eq!(node.engine.poll_event(), Some(Event::Ready));
+    let mut now = at(5);
+    let event = loop {
+        if let Some(event) = node.engine.poll_event() {
+            break event;
+        }
+        now = node.engine.poll_timeout();
+        node.engine.handle_timeout(now);
+    };
+    assert_eq!((event, now), (Event::Ready, at(2_005)));
     assert_eq!(node.outputs(), Vec::<String>::new(), "the node announced itself to its own address");
     // The node emits the event `Ready` only once.
-    node.engine.handle_found(at(6), &[own]);
+    node.engine.handle_found(now, &[own]);
     assert_eq!(node.engine.poll_event(), None);
 
     let mut node = Node::new(1, at(0), |_| {});

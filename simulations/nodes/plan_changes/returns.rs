@@ -1,8 +1,11 @@
 //! Spent customers who return to the scope's own, faster quota.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use peerlimit::{
@@ -11,7 +14,7 @@ use peerlimit::{
 };
 use peerlimit_testkit::{
     shop::Mode,
-    virtual_net::{TIMEOUT, network},
+    virtual_net::{Network, TIMEOUT, network},
 };
 use tokio::{task::JoinSet, time::sleep};
 
@@ -79,6 +82,75 @@ async fn penalty_that_only_the_owner_still_has_ends_after_two_refusals() {
                 assert!(round < 2 || answer == Answer::Served, "{program:?}, {mode:?}: {key} gets {answer:?}");
             }
         }
+    }
+}
+
+/// Three nodes, on which a customer has used 600 of a day's 1,000. The last node is then cut off.
+struct CutNode {
+    network: Network,
+    limits: [Configured; 3],
+}
+
+impl CutNode {
+    async fn start(mode: Mode) -> Self {
+        let network = network();
+        let (nodes, processes) = network.settled_cluster::<3>(builder).await;
+        let limits = nodes.each_ref().map(|node| mode.limit(&node.scope("api", FAST), TIMEOUT));
+        for limit in &limits {
+            limit.scope().set_rules(Rules::new().plan("day", Quota::per_day(1_000))).unwrap();
+        }
+        let cut = Self { network, limits };
+        cut.spend(600).await;
+        sleep(SECOND).await;
+        cut.network.partition(&[&processes[2]]);
+        cut
+    }
+
+    async fn spend(&self, permits: u64) {
+        assert!(self.limits[0].plan("day").unwrap().check_n("eve", permits).await.unwrap().allowed);
+    }
+
+    async fn call_without_plan(&self, node: usize) -> bool {
+        self.limits[node].check("eve").await.unwrap().allowed
+    }
+
+    async fn heal(&self) {
+        self.network.heal();
+        sleep(30 * SECOND).await;
+    }
+
+    fn counts(&self) -> [u64; 3] {
+        self.limits.each_ref().map(|limit| limit.scope().plan("day").unwrap().usage("eve").used)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_return_overrides_no_later_admissions() {
+    for mode in [Mode::Approximate, Mode::Exact, Mode::MostlyLocal] {
+        for half in [100, 500, 1_000, 2_000].map(Duration::from_millis) {
+            let cut = CutNode::start(mode).await;
+            cut.call_without_plan(2).await;
+            sleep(half).await;
+            cut.spend(400).await;
+            sleep(half).await;
+            cut.heal().await;
+            assert_eq!(cut.counts()[..2], [1_000; 2], "{mode:?}, {half:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_return_after_the_last_admission_needs_at_most_one_more_call() {
+    for mode in [Mode::Approximate, Mode::Exact, Mode::MostlyLocal] {
+        let cut = CutNode::start(mode).await;
+        cut.spend(400).await;
+        sleep(SECOND).await;
+        cut.call_without_plan(2).await;
+        sleep(SECOND).await;
+        cut.heal().await;
+        cut.call_without_plan(0).await;
+        sleep(12 * SECOND).await;
+        assert_eq!(cut.counts(), [0; 3], "{mode:?}");
     }
 }
 

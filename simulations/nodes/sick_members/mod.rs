@@ -12,6 +12,6 @@
 mod clients;
 mod grid;
 mod restarts;
-mod service;
+pub mod service;
 mod serving;
 mod sickness;

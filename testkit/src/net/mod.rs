@@ -143,7 +143,7 @@ impl Net {
         let now = at(1_000);
         let mut net = Self::new(nodes, now, wire);
         let first = net.nodes[0].addr;
-        net.nodes[0].engine.handle_found(now, &[first]);
+        net.nodes[0].engine.handle_found(now, &[]);
         net.nodes[1].engine.handle_found(now, &[first]);
         net.settle();
         for node in &net.nodes {

@@ -28,5 +28,6 @@ mod names;
 mod networks;
 mod pods;
 mod restarts;
+mod starts;
 mod switch;
 mod vanishing;

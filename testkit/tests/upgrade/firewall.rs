@@ -3,6 +3,7 @@
 use std::{process::Command, thread, time::Duration};
 
 use nix::sched::{CloneFlags, unshare};
+use peerlimit_testkit::scratch::Scratch;
 
 use crate::{
     cluster::{Cluster, Group},
@@ -38,6 +39,27 @@ fn stall_a_deploy() {
             assert_eq!(node.ask(&format!("decide {unused} 100")), unused.keys.to_string(), "{node}");
         }
     }
+}
+
+/// Lets a waiting node admit some requests and stop. A released node then restores its file.
+fn roll_back_a_waiting_node() {
+    unshare(CloneFlags::CLONE_NEWNET).expect("root may create a network namespace");
+    run("ip link set lo up");
+    let folder = Scratch::new();
+    let file = folder.0.join("counts");
+    let old = [Node::start(Version::Released, "hasty", false, &[], None)];
+    run("iptables -w -A INPUT -p tcp -j DROP");
+    let waiting = Node::start(Version::Current, "hasty", false, &old, Some(&file));
+    assert_eq!(waiting.ask("decide default ann 10 30"), "10");
+    assert!(waiting.ask("problems").contains("NoCounts"));
+    assert_eq!(waiting.ask("close"), "done");
+    let restored = Node::start(Version::Released, "hasty", false, &[], Some(&file));
+    assert_eq!(restored.ask("remaining default ann 10"), "70 70");
+}
+
+#[test]
+fn released_node_opens_the_snapshot_of_a_waiting_node() {
+    thread::spawn(roll_back_a_waiting_node).join().unwrap();
 }
 
 #[test]

@@ -235,9 +235,19 @@ async fn start_warns_once_if_unencrypted_frames_are_accepted() {
     let stage = lone_node(builder("stage").secret(ring(&[7]).at_stage(Sealing::Preferred))).await;
     assert_eq!(warnings(), 1);
     let sealed = lone_node(builder("sealed").secret(ring(&[7]))).await;
-    sealed.set_secrets(ring(&[8, 7])).await;
+    sealed.set_secrets(ring(&[7, 8])).await;
     assert_eq!(warnings(), 0);
     drop((plain, stage, sealed));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_secret_warns_only_if_it_resets_the_counts() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    for (builder, warnings) in [(builder("a"), 1), (builder("b").digest_secret([7; 32]), 0)] {
+        lone_node(builder.secret(ring(&[7, 8]))).await.set_secrets(ring(&[8, 7])).await;
+        assert_eq!(log.take().matches("use a copy of the secret in use as digest_secret").count(), warnings);
+    }
 }
 
 #[tokio::test]

@@ -161,6 +161,25 @@ async fn configured_scopes_get_their_counts() {
     }
 }
 
+#[tokio::test]
+async fn node_that_hashes_with_its_secret_needs_a_digest_secret_for_its_file() {
+    let (folder, secrets) = (Scratch::new(), peerlimit::Secrets::new([[7; 32]]).unwrap());
+    let builder = || Limiter::builder(MONTHLY).bind("127.0.0.1:0".parse().unwrap());
+    let with_file = |secrets| builder().secret(secrets).snapshot_file(folder.0.join("counts"));
+    let error = with_file(secrets.clone()).start().await.unwrap_err().to_string();
+    assert!(error.ends_with("use a copy of the secret in use as digest_secret"), "{error}");
+    assert!(with_file(secrets.at_stage(peerlimit::Sealing::Prepared)).validate().is_ok());
+
+    // The remedy opens a file that was saved without a digest secret, and keeps its counts through a rotation.
+    let local = with_file(secrets.clone()).start_local().unwrap();
+    assert!(local.check_n("ann", 30).allowed);
+    local.close().await;
+    let node = with_file(secrets).digest_secret([7; 32]).start().await.unwrap();
+    node.set_secrets(peerlimit::Secrets::new([[8; 32], [7; 32]]).unwrap()).await;
+    assert_eq!(node.default_scope().usage("ann").used, 30);
+    node.close().await;
+}
+
 /// Prints the size of a node's snapshot with a full table and a full log, and the time to save it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "fills the default memory"]

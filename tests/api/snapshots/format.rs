@@ -182,10 +182,24 @@ fn engine() -> Idle {
 #[test]
 fn both_versions_are_written_as_always() {
     let (mut engine, wall) = (engine(), Duration::from_secs(DATE));
+    // The file of a node that still waits for the counts differs in one flag.
+    engine.0.handle_found(NOW, &[]);
     let (mut with_log, mut without_log) = (Vec::new(), Vec::new());
     snapshot::write(&mut engine, wall, || NOW, &mut with_log).unwrap();
     snapshot::write_without_log(engine.0.table(), engine.0.snapshot_state(), wall, || NOW, &mut without_log).unwrap();
     assert_eq!((&*with_log, &*without_log), (FORMAT_2, WITHOUT_LOG));
+}
+
+#[test]
+fn file_of_a_waiting_node_differs_in_one_flag_and_keeps_its_counts() {
+    let mut bytes = Vec::new();
+    snapshot::write(&mut engine(), Duration::from_secs(DATE), || NOW, &mut bytes).unwrap();
+    // The flag follows the file's head, the block's length, two words and another flag.
+    const FLAG: usize = 16 + 4 + 16 + 1;
+    let first = bytes.iter().zip(FORMAT_2).position(|(written, released)| written != released);
+    assert_eq!((first, bytes[FLAG], bytes.len()), (Some(FLAG), 0, FORMAT_2.len()));
+    let builder = Limiter::builder(DAILY).secret(secrets()).restore(bytes);
+    assert_eq!(left(builder.start_local_with_clock(clock_at(DATE)).unwrap().default_scope(), "alice"), 40);
 }
 
 #[test]
