@@ -8,6 +8,7 @@
 mod admission_by_peek;
 mod cuts;
 mod events;
+mod floods;
 mod late_updates;
 mod login_recipe;
 mod months;

@@ -48,7 +48,7 @@ impl Table {
     /// otherwise the table would grow with every window, until a sweep or the cap makes room.
     pub(super) fn sweep_counts(&self, now: Timestamp) {
         if self.calendar.is_used()
-            && let Some(chain) = self.index.try_lock_home(self.hand.fetch_add(1, Relaxed) % self.index.len())
+            && let Some(chain) = self.index.try_lock_home(self.hand.advance(1) % self.index.len())
         {
             self.evict_from(&chain, |seat| seat.is_published(self.is_attached()) && self.has_expired(seat, now));
         }
