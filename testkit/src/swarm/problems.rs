@@ -90,7 +90,13 @@ impl World<'_> {
     pub fn check_problems(&mut self) {
         /// For so long, a crashed member counts as missing if discovery has never listed it.
         const UNLISTED_FOR: Duration = secs(300);
+        /// A problem about late members ends after a whole timely sample, which may begin only when a late one has ended.
+        const TWO_SAMPLES: Duration = secs(10);
         let nodes = self.cluster.running_nodes();
+        let mut problems = nodes.iter().flat_map(|node| self.cluster.engine(*node).problems(self.cluster.local(*node)));
+        if problems.any(|problem| problem.kind == ProblemKind::ExactTrouble) {
+            self.cluster.run_for(TWO_SAMPLES);
+        }
         self.cluster.seeds.clone_from(&nodes);
         for &node in &nodes {
             self.cluster.discover(node);
