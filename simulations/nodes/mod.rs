@@ -11,6 +11,7 @@ mod events;
 mod floods;
 mod late_updates;
 mod login_recipe;
+mod members;
 mod months;
 mod pauses;
 mod plan_changes;

@@ -5,6 +5,7 @@ mod pauses;
 mod peer;
 mod responsiveness;
 mod roster;
+mod verdicts;
 
 pub(super) use membership::Membership;
 pub use membership::{Member, MemberState};
