@@ -31,7 +31,7 @@ impl World<'_> {
     /// report of a node does.
     pub fn expect_delivery(&mut self, count: CountId) {
         let admitted = self.cluster.now;
-        if self.is_stopping() {
+        if self.is_stopping() || admitted < self.restarts.files_spread_at {
             return;
         }
         self.after(DELIVERY, move |world| {
