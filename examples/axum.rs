@@ -28,7 +28,7 @@
 
 mod stop;
 
-use std::{error::Error, net::SocketAddr, time::Duration};
+use std::{error::Error, net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::{
     Router,
@@ -40,7 +40,7 @@ use axum::{
 use clap::Parser;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use peerlimit::{
-    Decision, Limiter, OnTimeout, Quota, Reason, Rules, StaticDiscoverer,
+    Decision, Limiter, OnTimeout, Quota, Reason, Rules, Secrets, StaticDiscoverer,
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, key},
 };
 use tokio::net::TcpListener;
@@ -60,6 +60,9 @@ struct Settings {
     /// Address at which peers reach this replica.
     #[arg(long, default_value = "127.0.0.1:7946")]
     gossip: SocketAddr,
+    /// File with the secret of all replicas. Unless `--gossip` is a loopback address, a replica needs it.
+    #[arg(long)]
+    secret_file: Option<PathBuf>,
     /// Gossip address of another replica. Repeat the option for each replica.
     #[arg(long = "peer")]
     peers: Vec<String>,
@@ -73,10 +76,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let settings = Settings::parse();
     // Install the recorder first: metrics that are recorded before it exists are lost.
     let metrics = PrometheusBuilder::new().install_recorder()?;
-    let limiter = Limiter::builder(Quota::per_second(10).burst(20))
+    let mut builder = Limiter::builder(Quota::per_second(10).burst(20))
         .bind(settings.gossip)
-        .discover(StaticDiscoverer::new(settings.peers))
-        .start_on_thread()?;
+        .discover(StaticDiscoverer::new(settings.peers));
+    if let Some(file) = settings.secret_file {
+        builder = builder.secret(Secrets::from_file(file)?);
+    }
+    let limiter = builder.start_on_thread()?;
     // Wait for the cluster's counts before accepting requests.
     limiter.wait_for_counts().await;
     let listener = TcpListener::bind(settings.listen).await?;
@@ -122,7 +128,7 @@ fn service(limiter: &Limiter, proxies: &[String], metrics: PrometheusHandle) -> 
 
     // One replica decides for each user. If it does not answer in time, the voucher is refused: it never passes twice.
     let vouchers = limiter.scope("vouchers", Quota::per_day(1));
-    let vouchers = vouchers.exact().on_timeout(OnTimeout::Refuse).timeout(Duration::from_millis(500))?;
+    let vouchers = vouchers.exact().on_timeout(OnTimeout::Refuse);
     let by_user = Limit::from_extension(move |user: &User| Ok((vouchers.clone(), user.key.clone())));
     let once_a_day = RateLimitLayer::limits(by_user).headers(HEADERS).keep_body();
 

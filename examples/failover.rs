@@ -22,12 +22,12 @@
 
 mod stop;
 
-use std::{error::Error, net::SocketAddr, time::Duration};
+use std::{error::Error, net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::{Router, extract::ConnectInfo, http::StatusCode, routing::get};
 use clap::Parser;
 use peerlimit::{
-    Limiter, Quota, RateLimiter as _, StaticDiscoverer, keys,
+    Limiter, Quota, RateLimiter as _, Secrets, StaticDiscoverer, keys,
     stores::{failover::Failover, redis::Redis},
 };
 use tokio::net::TcpListener;
@@ -51,6 +51,9 @@ struct Settings {
     /// Address at which peers reach this replica.
     #[arg(long, default_value = "127.0.0.1:7946")]
     gossip: SocketAddr,
+    /// File with the secret of all replicas. Unless `--gossip` is a loopback address, a replica needs it.
+    #[arg(long)]
+    secret_file: Option<PathBuf>,
     /// Gossip address of another replica. Repeat the option for each replica.
     #[arg(long = "peer")]
     peers: Vec<String>,
@@ -58,9 +61,13 @@ struct Settings {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let Settings { redis, listen, gossip, peers } = Settings::parse();
+    let Settings { redis, listen, gossip, secret_file, peers } = Settings::parse();
     let redis = Redis::builder(redis).timeout(TIMEOUT).build()?.token_bucket("redis", QUOTA);
-    let node = Limiter::builder(QUOTA).bind(gossip).discover(StaticDiscoverer::new(peers)).start_on_thread()?;
+    let mut builder = Limiter::builder(QUOTA).bind(gossip).discover(StaticDiscoverer::new(peers));
+    if let Some(file) = secret_file {
+        builder = builder.secret(Secrets::from_file(file)?);
+    }
+    let node = builder.start_on_thread()?;
     node.wait_for_counts().await;
     let limiter = Failover::builder(redis, node.scope("cluster", QUOTA))
         .timeout(TIMEOUT)

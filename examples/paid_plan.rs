@@ -48,10 +48,7 @@ use parking_lot::RwLock;
 use peerlimit::{
     Configured, InFlight, InvalidSetting, Limiter, OnTimeout, OwnerTimeout, Quota, Reservation, Rules, Scope,
     ScopeError, Secrets, StaticDiscoverer, Usage,
-    http::{
-        InFlightLayer, Limit, MissingKey, OnError, RateLimitLayer, Refusal, RequestHead,
-        key::{self, KeyError, KeyExtractor},
-    },
+    http::{InFlightLayer, Limit, MissingKey, RateLimitLayer, Refusal, RequestHead},
     keys,
     stores::redis::Redis,
 };
@@ -237,27 +234,20 @@ fn router(service: Arc<Service>) -> Router {
     let team_tokens = Limit::from_extension(|TeamTokens(count)| Ok(count.clone())).missing_key(MissingKey::Exempt);
     let quotas =
         RateLimitLayer::limits(requests.and(tokens.reserve(|_| ESTIMATE)).and(team_tokens.reserve(|_| ESTIMATE)))
-            // Otherwise the layer would admit a request that has failed to count.
-            .on_error(OnError::Refuse)
             .cost_if_untaken(0)
             .max_retry_after(LONGEST_WAIT)
             .refuse_with(discourage_retries);
-    let in_flight = InFlightLayer::new(service.answers.clone(), by_customer());
+    let answers = service.answers.clone();
+    let in_flight =
+        InFlightLayer::from_extension(move |customer: &Customer| Ok((answers.clone(), customer.requests.1.clone())));
     Router::new()
-        .route("/answer", get(answer).layer((quotas, in_flight)))
+        // The slots come first, so that a request without a slot is never charged.
+        .route("/answer", get(answer).layer((in_flight, quotas)))
         .route("/usage", get(usage))
         .route_layer(map_request_with_state(Arc::clone(&service), authenticate))
         .route("/upgrade", post(upgrade))
         .route("/reset/{user}", post(reset))
         .with_state(service)
-}
-
-fn by_customer() -> impl KeyExtractor {
-    key::from_fn(|head, writer| {
-        let (_, key) = &head.extensions().get::<Customer>().ok_or(KeyError::NoToken)?.requests;
-        writer.write(key);
-        Ok(())
-    })
 }
 
 /// Marks the refusal of a spent or fully reserved month. Some SDKs would otherwise retry for minutes.

@@ -4,9 +4,9 @@
 //! `1.1`. So this module builds the tree from the parser's events.
 
 use std::{
+    cell::Cell,
     collections::{HashMap, hash_map::Entry},
     rc::Rc,
-    str::Chars,
 };
 
 use yaml_rust2::{
@@ -125,8 +125,13 @@ pub fn parse(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Docume
         let cause = Cause::Other("the file contains a zero byte; save it as UTF-8".to_owned());
         return Err(Error { line: before.split('\n').count(), column: line.chars().count() + 1, cause });
     }
-    let parser = Parser::new_from_str(text);
-    let mut tree = Tree { parser, schema, anchors: HashMap::new(), nodes: 0, expanded, ambiguous: Vec::new() };
+    let ahead = &Cell::new(0);
+    let mut chars = text.chars().take_while(|char| {
+        ahead.set(ahead.get() + usize::from(matches!(char, ',' | ':' | '[' | '{' | '?' | '!' | '&' | '*')));
+        ahead.get() <= schema.max_nodes
+    });
+    let parser = Parser::new(&mut chars as &mut dyn Iterator<Item = char>);
+    let mut tree = Tree { parser, ahead, schema, anchors: HashMap::new(), nodes: 0, expanded, ambiguous: Vec::new() };
     let mut root = None;
     loop {
         match tree.next()? {
@@ -164,7 +169,9 @@ impl Extent {
 }
 
 struct Tree<'a> {
-    parser: Parser<Chars<'a>>,
+    parser: Parser<&'a mut dyn Iterator<Item = char>>,
+    /// About how many nodes the parser has read since its last event. It holds a whole bracket that might be a name.
+    ahead: &'a Cell<usize>,
     schema: &'a Schema,
     anchors: HashMap<usize, (Node, Extent)>,
     nodes: usize,
@@ -174,7 +181,15 @@ struct Tree<'a> {
 
 impl Tree<'_> {
     fn next(&mut self) -> Result<(Event, Marker), Error> {
-        self.parser.next_token().map_err(|error| Cause::Syntax(error.info().to_owned()).at(*error.marker()))
+        let next = self.parser.next_token();
+        if self.ahead.take() > self.schema.max_nodes {
+            return Err(self.too_many(next.map_or_else(|error| *error.marker(), |(_, at)| at)));
+        }
+        next.map_err(|error| Cause::Syntax(error.info().to_owned()).at(*error.marker()))
+    }
+
+    fn too_many(&self, at: Marker) -> Error {
+        error(at, format!("more than {} names and values", self.schema.max_nodes))
     }
 
     /// Returns the node that begins with `event`, and adds it to the extent of its parent.
@@ -183,7 +198,7 @@ impl Tree<'_> {
         let too_deep = || error(at, format!("more than {max_depth} levels of lists and mappings"));
         self.nodes += 1;
         if self.nodes > max_nodes {
-            return Err(error(at, format!("more than {max_nodes} names and values")));
+            return Err(self.too_many(at));
         }
         let mut extent = Extent { size: NODE_SIZE, height: 1 };
         let (value, anchor) = match event {

@@ -108,8 +108,7 @@ impl Limiter {
     /// their owners. That also holds after [`waive_counts`](Self::waive_counts), after the `counts_timeout`, and with a
     /// snapshot. It has these costs:
     ///
-    /// - Some calls of all nodes take one more round trip for each such node, or two under `with_quota`. So a timeout of
-    ///   50 ms can be too short.
+    /// - Some calls of all nodes take one more round trip for each such node, or two under `with_quota`.
     /// - The node takes keys if each such member leaves, is silent, or lacks the scope. About one burst can exceed its
     ///   quota at that moment. <!-- test: scope_that_only_the_waiting_nodes_have_gets_owners -->
     /// - If TCP is blocked between all nodes, the first one owns all keys.

@@ -13,12 +13,11 @@ use crate::{
         self, Admitted, Consumed, Op, Prediction, Purpose, RateLimiter as _, RefundGuard, ScopeHandle, asking_order,
         refund, warn_of_conflicting_quotas,
     },
-    table::Mistake,
 };
 
 use super::{
     Configured, OwnerTimeout,
-    check::{Answer, FEW, ScopeLimit, UNLIMITED, decide_overall, overall},
+    check::{Answer, FEW, ScopeLimit, UNLIMITED, decide_overall, overall, refuse_excess},
 };
 
 impl Configured {
@@ -33,10 +32,9 @@ impl Configured {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let limiter = Limiter::local(Quota::per_second(100));
-    /// let timeout = std::time::Duration::from_millis(500);
-    /// let exact = |name, quota| limiter.scope(name, quota).exact().timeout(timeout);
-    /// let minute = Configured::from(exact("minute", Quota::per_minute(60))?);
-    /// let month = Configured::from(exact("month", Quota::per_calendar(1_000, Window::Month))?);
+    /// let exact = |name, quota| Configured::from(limiter.scope(name, quota).exact());
+    /// let minute = exact("minute", Quota::per_minute(60));
+    /// let month = exact("month", Quota::per_calendar(1_000, Window::Month));
     ///
     /// let decision = Configured::check_all(&[(&minute, "acme"), (&month, "acme")]).await?;
     /// assert_eq!((decision.allowed, decision.policy, decision.remaining), (true, "minute", 59));
@@ -47,7 +45,7 @@ impl Configured {
     /// Returns the first refusal, or else the admission with the fewest permits left. [`Decision::policy`] names that
     /// limit. The limits after a refusal are not asked, so **another limit may need a longer wait** than `retry_after`.
     /// A limit in [shadow mode](super::Scope::set_shadow) refuses nothing, and its decision is returned if the request
-    /// is over its quota. An empty list admits the request.
+    /// is over its quota. An empty list admits the request, and one of over 4,096 limits refuses it.
     ///
     /// If all limits are approximate scopes of one limiter, this is [`Limiter::check_all`](super::Limiter::check_all),
     /// which returns the refusal with the longest wait.
@@ -64,7 +62,7 @@ impl Configured {
     /// **Begin with the limit that a burst exhausts first,** such as the minute before the month. Otherwise, the burst
     /// can hold the month's last permits, and further requests get a wait of up to a month.
     ///
-    /// A limit with a [lockout](crate::Rules::lockout) is never skipped, so **list it last.** As with a
+    /// A limit with a [lockout](crate::Rules::lockout) is never skipped. As with a
     /// [reservation](crate::RateLimiter::reserve), its refusal starts a ban only if the requests that have passed all
     /// limits have used up the quota.
     ///
@@ -113,23 +111,14 @@ impl Check<'_> {
     /// Returns the limit's decision, unless it has to be awaited.
     #[inline]
     fn ask_now(&self) -> Option<Decision> {
+        // Under a lockout, even the last limit decides on a refundable request. Another call may list the limits in
+        // another order, and hold permits that it will refund.
         if self.limit.has_lockout() {
-            self.ask_now_under_lockout()
-        } else {
-            self.limit.perform_now(DECIDE, self.key, self.cost)
+            self.limit.warn_if_lockout_is_local();
+            // Only an awaited call can time out.
+            return self.limit.decide_refundable_now(self.key, self.cost)?.ok();
         }
-    }
-
-    /// Under a lockout, even the last limit decides on a refundable request. Another call may list the limits in
-    /// another order, and hold permits that it will refund.
-    fn ask_now_under_lockout(&self) -> Option<Decision> {
-        let scope = &self.limit.scope;
-        // Only gossip adds up the confirmed permits, which start a lockout.
-        if scope.spec.controls().is_stored() && scope.shared().node.is_none() {
-            scope.spec.warn_once(Mistake::LockoutWithoutGossip);
-        }
-        // Only an awaited call can time out.
-        self.limit.decide_refundable_now(self.key, self.cost)?.ok()
+        self.limit.perform_now(DECIDE, self.key, self.cost)
     }
 
     fn predict(&self) -> Prediction {
@@ -168,8 +157,9 @@ enum Progress<'a> {
 
 /// Decides as far as possible without waiting.
 #[inline]
-fn begin<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Progress<'a> {
-    if let Some(decision) = decide_together(checks.clone()) {
+fn begin<'a>(checks: impl ExactSizeIterator<Item = Check<'a>> + Clone) -> Progress<'a> {
+    let excess = || refuse_excess(checks.clone().map(|check| &check.limit.scope));
+    if let Some(decision) = decide_together(checks.clone()).or_else(excess) {
         return Progress::Decided(decision);
     }
     warn_of_conflicting_quotas(checks.clone().map(|check| (&check.limit.scope as &dyn ScopeHandle, check.key)));
@@ -187,7 +177,7 @@ fn begin<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Progress<'a> {
 
 /// Decides at one instant, if all limits are approximate scopes of one limiter.
 #[inline]
-fn decide_together<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Option<Decision> {
+fn decide_together<'a>(checks: impl ExactSizeIterator<Item = Check<'a>> + Clone) -> Option<Decision> {
     let shared = checks.clone().next()?.limit.scope.shared();
     if checks.clone().any(|check| check.limit.is_exact() || !check.limit.scope.belongs_to(shared)) {
         return None;

@@ -18,6 +18,9 @@ pub trait ScopeHandle {
     /// Predicts the answer to a request or a peek. It sends, counts and consumes nothing.
     fn predict(&self, op: Op, key: &[u8], permits: u64) -> Prediction;
 
+    /// Warns once if the scope's lockout misses the requests that other instances have confirmed.
+    fn warn_if_lockout_is_local(&self);
+
     /// Returns a number that is equal only for handles of the same scope in the same limiter.
     fn scope_address(&self) -> usize;
 

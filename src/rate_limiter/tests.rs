@@ -17,7 +17,7 @@ impl RateLimiter for Store {
     type Deciding = Answer<Unreachable>;
 
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Answer<Unreachable> {
-        let answer = self.0.call(op, key, permits).into_inner().unwrap_or_else(|never| match never {});
+        let answer = self.0.call_now(op, key, permits).unwrap().unwrap_or_else(|never| match never {});
         let failure = (key == b"unreachable").then(|| "x".parse::<u8>().expect_err("not a number"));
         Box::pin(async move {
             tokio::task::yield_now().await;

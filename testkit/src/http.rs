@@ -191,7 +191,7 @@ impl RateLimiter for Store {
         self.asked.lock().unwrap().push(op);
         let fails = *self.fails.lock().unwrap();
         let answer =
-            if fails { Err(StoreError) } else { Ok(self.limiter.call(op, key, permits).into_inner().unwrap()) };
+            if fails { Err(StoreError) } else { Ok(self.limiter.call_now(op, key, permits).unwrap().unwrap()) };
         Later { answer: Some(answer), polls: 0, pinned: PhantomPinned }
     }
 

@@ -28,8 +28,8 @@ fn with_log(test: impl AsyncFnOnce(Log)) {
     });
 }
 
-/// Each kind of decision that a scope has.
-const DECISIONS: [&str; 7] = ["check", "plan", "keeping", "many", "all", "reserve", "wait"];
+/// Each kind of decision that a scope makes without the owner.
+const DECISIONS: [&str; 6] = ["check", "plan", "keeping", "many", "all", "wait"];
 
 async fn decide(limiter: &Limiter, scope: &Scope, kind: &str) -> bool {
     match kind {
@@ -38,7 +38,6 @@ async fn decide(limiter: &Limiter, scope: &Scope, kind: &str) -> bool {
         "keeping" => scope.check_keeping("ann", 1, 1).allowed,
         "many" => scope.check_many(&["ann"])[0].allowed,
         "all" => limiter.check_all(&[(scope, "ann")]).allowed,
-        "reserve" => scope.reserve(b"ann", 1).await.unwrap().0.allowed,
         _ => scope.until_ready_n("ann", 1, Duration::ZERO).await.is_ok(),
     }
 }

@@ -39,7 +39,7 @@ impl Scope {
 
     /// Warns once if the settings make this scope exact, although this handle never asks the owner of a key.
     #[inline]
-    pub(in crate::limiter) fn warn_if_configured_exact(&self) {
+    fn warn_if_configured_exact(&self) {
         if !self.is_in_exact && self.spec.controls().expects(Owner::Member) {
             self.warn_of_bypass(Owner::Member);
         }
@@ -57,7 +57,9 @@ impl Scope {
     #[inline(never)]
     fn warn_of_bypass(&self, owner: Owner) {
         let message = match owner {
-            Owner::Member => "scope is configured as exact, but only Limiter::configured makes exact decisions",
+            Owner::Member => {
+                "scope is configured as exact, but a call without `await` asks no owner; use Limiter::configured"
+            }
             Owner::Store => {
                 "scope is stored in Redis, but a call has used this node's counts; use the handle from stored_in, \
                  also for usage, reset and unban"

@@ -30,6 +30,10 @@ impl ScopeHandle for Exact {
         self.predict_in(&self.scope, op, key, permits)
     }
 
+    fn warn_if_lockout_is_local(&self) {
+        self.scope.warn_if_lockout_is_local();
+    }
+
     fn scope_address(&self) -> usize {
         self.scope.scope_address()
     }

@@ -172,7 +172,7 @@ impl InFlight {
         let named = &self.named;
         let InFlightSettings { max_waiting, timeout, on_timeout, .. } = settings;
         if matches!(outcome, SlotOutcome::GrantedAlone | SlotOutcome::TimedOut) {
-            named.owner_timeouts.fetch_add(1, Relaxed);
+            named.note_timeout(outcome == SlotOutcome::GrantedAlone, self.shared.clock.now());
         }
         let error = match outcome {
             SlotOutcome::Granted | SlotOutcome::GrantedAlone => {

@@ -23,8 +23,10 @@ pub enum Mistake<'a> {
     StrictAndMostlyLocal,
     /// `check_all` decides by itself in a scope whose `Exact` the node has used, or has made mostly local.
     ExactInCheckAll,
-    /// `check_all` meets a lockout in Redis, on a limiter without gossip.
+    /// One of several limits has a lockout in Redis, on a limiter without gossip.
     LockoutWithoutGossip,
+    /// A request has this many limits, which is more than the second number.
+    TooManyLimits(usize, usize),
 }
 
 /// The set of mistakes that a scope has logged. It guards no data, so `Relaxed` is enough.
@@ -42,6 +44,7 @@ impl Logged {
             Mistake::StrictAndMostlyLocal => 16,
             Mistake::ExactInCheckAll => 32,
             Mistake::LockoutWithoutGossip => 64,
+            Mistake::TooManyLimits(..) => 128,
         };
         self.0.load(Relaxed) & bit == 0 && self.0.fetch_or(bit, Relaxed) & bit == 0
     }
@@ -95,9 +98,15 @@ impl ScopeSpec {
             ),
             Mistake::LockoutWithoutGossip => tracing::warn!(
                 scope,
-                "`check_all` can start no lockout in Redis if instances without gossip share a key's requests; \
-                 call `check` for this limit, or let the instances gossip; harmless with a single instance"
+                "one of several limits can start no lockout in Redis if instances without gossip share a key's requests; \
+                 call `check` for this limit, list it last in a layer, or let the instances gossip; harmless with a single instance"
             ),
+            Mistake::TooManyLimits(limits, most) => {
+                tracing::warn!(
+                    scope,
+                    "a request has {limits} limits, must have at most {most}; refusing such requests"
+                );
+            }
             Mistake::LostCharge => tracing::warn!(
                 scope,
                 "a charge names no quota, and is cut to the debt limit of the key's former quota; use {call} in \

@@ -22,11 +22,12 @@ pub(super) struct Checked {
 
 impl Checked {
     pub(super) fn new(rules: Rules) -> Result<Self, RulesError> {
-        let Rules { plans, keys, longest_ban, lockout } = rules;
+        let Rules { plans, keys, aliases, longest_ban, lockout } = rules;
         let longest_ban_millis = millis("longest_ban", longest_ban, Rules::MAX_BAN)?;
         let lockout_millis = millis("lockout", lockout, longest_ban.unwrap_or(Rules::MAX_BAN))?;
-        if keys.len() > Rules::MAX_KEYS {
-            let problem = format!("there are {} rules for keys, must be at most {}", keys.len(), Rules::MAX_KEYS);
+        let count = keys.len() - aliases;
+        if count > Rules::MAX_KEYS {
+            let problem = format!("there are {count} rules for keys, must be at most {}", Rules::MAX_KEYS);
             return Err(RulesError::new("rules", problem));
         }
         let mut checked = Self {

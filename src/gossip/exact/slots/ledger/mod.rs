@@ -151,7 +151,7 @@ impl Slots {
     /// Maximum number of keys with slots or callers, and maximum number of callers without an outcome.
     pub const MAX: usize = 100_000;
     /// How long [`Slots::status`] shows a problem.
-    const TROUBLE_SHOWS: Duration = Duration::from_secs(10);
+    pub(crate) const TROUBLE_SHOWS: Duration = Duration::from_secs(10);
 
     /// How long after the first request callers wait for the node to join.
     const JOIN_WAIT: Duration = Duration::from_secs(5);
