@@ -163,16 +163,44 @@ impl Limit {
         Duration::from_secs(self.unit.seconds() * u64::from(self.units))
     }
 
-    /// Returns whether the limit has a [required plan](Self::required_plan).
+    /// Returns this limit, which a proxy has sent, in the windows and the scope of a rule with the same period. Both then
+    /// use one count.
+    pub(crate) fn like(self, rule: Self) -> anyhow::Result<Self> {
+        // A token bucket would take a plan for each number.
+        if rule.burst.is_some() || self.count == 0 {
+            return Ok(Self { scope: rule.scope, ..self });
+        }
+        let plain = Self { count: self.count, calendar: None, ..rule };
+        let Some(shape) = rule.calendar else { return Ok(plain) };
+        let mut quota = match shape.window() {
+            Some(_) => plain.quota()?,
+            None if shape.is_sliding() => Quota::sliding(self.count.into(), self.period())?,
+            None => plain.fixed()?,
+        };
+        if let Some(zone) = shape.time_zone() {
+            quota = quota.in_time_zone(zone)?;
+        }
+        if let Some(day) = rule.start_day() {
+            quota = quota.with_start_day(day)?;
+        }
+        if let Some(start) = shape.start().filter(|start| quota.start() != Some(*start)) {
+            quota = quota.starting_at(start)?;
+        }
+        Ok(Self { calendar: Some(quota), ..plain })
+    }
+
+    /// Returns whether the limit needs a plan with its own number.
     pub(crate) fn needs_plan(self) -> bool {
-        self.burst.is_some() || self.count == 0 || self.time_zone().is_some()
+        self.burst.is_some() || self.count == 0
     }
 
     /// Returns the limit of the library's plan that this one needs. Windows in one zone share a plan, unless they refuse
     /// all requests.
     pub(crate) fn required_plan(self) -> anyhow::Result<Option<Self>> {
-        let count = if self.burst.is_some() || self.count == 0 { self.count } else { u32::MAX };
-        self.needs_plan().then(|| Self { count, ..self }.own_plan()).transpose()
+        if self.needs_plan() {
+            return self.own_plan().map(Some);
+        }
+        self.time_zone().map(|_| Self { count: u32::MAX, ..self }.own_plan()).transpose()
     }
 
     /// Returns the limit of a plan with this one's count and zone. A request names the start day.

@@ -19,6 +19,7 @@ mod counts;
 mod curl;
 mod customers;
 mod decisions;
+mod defaults;
 mod diagnosis;
 mod envoy_api;
 mod forward_auth;

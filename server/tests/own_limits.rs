@@ -154,3 +154,41 @@ fn other_rules_for_a_zone_are_reported_beside_its_neighbour() {
     first.wait_for_log("other time zone rules", 1);
     first.wait_for_log(r#"problem="time_zones_differ""#, 1);
 }
+
+#[tokio::test]
+async fn a_sent_limit_keeps_the_count_and_the_window_of_its_rule() {
+    for fields in [
+        "start_day: 15",
+        "time_zone: Asia/Tokyo",
+        "start_day: 15, time_zone: Asia/Tokyo",
+        "start: 2026-12-20T06:00:00Z",
+        "window: sliding",
+        "window: fixed, unit_multiplier: 3",
+        "window: fixed, unit_multiplier: 3, start: 2026-12-20",
+        "scope: paid",
+    ] {
+        let rig = Rig::new(&[monthly(1, 10, fields)]);
+        let unit_multiplier = fields.contains("unit_multiplier").then_some(3);
+        let sent = |requests_per_unit| Descriptor {
+            limit: Some(Override { requests_per_unit, unit: Unit::Month as i32, unit_multiplier }),
+            ..descriptor("id=1")
+        };
+        assert_limit(&rig, descriptor("id=1"), 10).await;
+        assert_eq!(rig.state_of(sent(15)).await, (Allowed, 4), "{fields}");
+        assert_eq!(rig.state_of(sent(11)).await, (Refused, 0), "{fields}");
+        assert_eq!(rig.state_of(sent(u32::MAX)).await.0, Allowed, "{fields}");
+        let [of_rule, of_proxy] = [descriptor("id=1"), sent(15)];
+        let end =
+            async |it| rig.decider.count_of("d", it).await.unwrap().unwrap().local_usage().window.map(|it| it.end);
+        assert_eq!(end(&of_proxy).await, end(&of_rule).await, "{fields}");
+        assert_limit(&rig, with_limit("id=1", 3, Unit::Day), 3).await;
+    }
+}
+
+#[tokio::test]
+async fn sent_limits_in_the_time_zone_of_a_rule_take_no_plans() {
+    let rig = Rig::new(&[daily("key: id", 1, "time_zone: Asia/Tokyo")]);
+    for id in 0..600 {
+        assert_limit(&rig, with_limit(&format!("id={id}"), id + 2, Unit::Day), id + 2).await;
+    }
+}

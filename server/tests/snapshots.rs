@@ -52,7 +52,8 @@ fn a_snapshot_beside_a_secret_needs_a_digest_secret() {
         command.arg("--secret-file").arg(&secret);
         command
     };
-    let check = |command: &mut Command| command.args(["check", "a.yaml", "--merge-domains"]).output().unwrap();
+    folder.write("b.yaml", "domain: b");
+    let check = |command: &mut Command| command.args(["check", "b.yaml"]).output().unwrap();
     let checked = check(&mut with_secret());
     assert!(!checked.status.success());
     for error in [error(&mut with_secret()), String::from_utf8(checked.stderr).unwrap()] {
@@ -112,11 +113,12 @@ fn a_failed_start_leaves_the_file_and_its_owner() {
     }
     let state = || fs::metadata(&path).map(|it| (it.uid(), it.gid(), it.mode(), fs::read(&path).unwrap())).unwrap();
     let (before, taken) = (state(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    for (flag, cause) in [
-        (format!("--secret-file={}", folder.write("secret", "a".repeat(64)).display()), "another digest key"),
-        (format!("--port={}", taken.local_addr().unwrap().port()), "cannot bind"),
-    ] {
-        assert!(error(command(&folder, "counts").arg(flag)).contains(cause));
+    let mut other_digests = command(&folder, "counts");
+    other_digests.env(DIGEST_SECRET, folder.write("secret", "a".repeat(64)));
+    let mut no_port = command(&folder, "counts");
+    no_port.arg(format!("--port={}", taken.local_addr().unwrap().port()));
+    for (mut command, cause) in [(other_digests, "another digest key"), (no_port, "cannot bind")] {
+        assert!(error(&mut command).contains(cause));
         assert_eq!(state(), before, "{cause}");
     }
 }

@@ -113,6 +113,7 @@ fn a_reload_rejects_the_flags_that_would_stop_the_next_start() {
         ("--exact-timeout 0s", "exact timeout"),
         ("--max-memory 1KiB", "max_memory is 1024"),
         ("--peers 127.0.0.1", "the port is missing"),
+        ("--gossip 0.0.0.0:7946 --peers 10.0.0.2:7946", "secret"),
     ] {
         let (is_valid, text) = reload(&folder, flags);
         assert!(!is_valid && text.contains(cause), "{flags}: {text}");
@@ -146,6 +147,23 @@ fn a_request_whose_proxy_has_given_up_does_not_count() {
     let server = Server::spawn(&mut activated(&folder, socket)).ready();
     assert_eq!([abandoned, waiting].map(status), [0, 200]);
     assert_eq!(server.ask("user", "ann", 1), (200, 0));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn readiness_reaches_an_abstract_socket() {
+    use std::os::{linux::net::SocketAddrExt as _, unix::net::SocketAddr};
+
+    let folder = Folder::new();
+    let name = format!("peerlimit-test-{}", std::process::id());
+    let notifications = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    notifications.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut command = program();
+    command.arg(folder.write("rules.yaml", yearly(2))).env("NOTIFY_SOCKET", format!("@{name}"));
+    let _server = Server::spawn(&mut command).ready();
+    let mut message = [0; 64];
+    let length = notifications.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1\n");
 }
 
 #[test]

@@ -10,14 +10,16 @@ use std::{
 };
 
 use yaml_rust2::{
-    parser::{Event, Parser},
-    scanner::{Marker, TScalarStyle},
+    parser::{Event, Parser, Tag},
+    scanner::{Marker, Scanner, TScalarStyle, Token, TokenType},
 };
 
 /// What aliases may expand to, in bytes. Without a bound, a few lines could expand to gigabytes.
 const MAX_EXPANSION: usize = 8 << 20;
 /// What a node counts towards [`MAX_EXPANSION`] besides its text.
 const NODE_SIZE: usize = 16;
+/// The standard tags, as in `!!str`. A generator may write them, and they leave the text as it is.
+const TAGS: [&str; 9] = ["str", "int", "float", "bool", "null", "timestamp", "seq", "map", "merge"];
 
 /// A value and its line, counted from 1. An alias shares the contents of its anchor.
 #[derive(Clone)]
@@ -131,7 +133,8 @@ pub fn parse(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Docume
         ahead.get() <= schema.max_nodes
     });
     let parser = Parser::new(&mut chars as &mut dyn Iterator<Item = char>);
-    let mut tree = Tree { parser, ahead, schema, anchors: HashMap::new(), nodes: 0, expanded, ambiguous: Vec::new() };
+    let (anchors, ambiguous) = Default::default();
+    let mut tree = Tree { text, parser, ahead, schema, anchors, nodes: 0, tags: 0, expanded, ambiguous };
     let mut root = None;
     loop {
         match tree.next()? {
@@ -169,12 +172,14 @@ impl Extent {
 }
 
 struct Tree<'a> {
+    text: &'a str,
     parser: Parser<&'a mut dyn Iterator<Item = char>>,
     /// About how many nodes the parser has read since its last event. It holds a whole bracket that might be a name.
     ahead: &'a Cell<usize>,
     schema: &'a Schema,
     anchors: HashMap<usize, (Node, Extent)>,
     nodes: usize,
+    tags: usize,
     expanded: &'a mut usize,
     ambiguous: Vec<Field>,
 }
@@ -199,6 +204,11 @@ impl Tree<'_> {
         self.nodes += 1;
         if self.nodes > max_nodes {
             return Err(self.too_many(at));
+        }
+        if let Event::Scalar(.., Some(tag)) | Event::SequenceStart(_, Some(tag)) | Event::MappingStart(_, Some(tag)) =
+            &event
+        {
+            self.check_tag(tag, at)?;
         }
         let mut extent = Extent { size: NODE_SIZE, height: 1 };
         let (value, anchor) = match event {
@@ -230,6 +240,18 @@ impl Tree<'_> {
         Ok(node)
     }
 
+    /// Rejects a tag such as `!GET`, which YAML takes away from the value.
+    fn check_tag(&mut self, tag: &Tag, node: Marker) -> Result<(), Error> {
+        if tag.handle == "tag:yaml.org,2002:" && TAGS.contains(&&*tag.suffix) {
+            self.tags += 1;
+            return Ok(());
+        }
+        // An empty node has the place of whatever follows it, so only the scanner knows the line of the tag.
+        let mut tags = Scanner::new(self.text.chars()).filter(|Token(_, kind)| matches!(kind, TokenType::Tag(..)));
+        let at = tags.nth(self.tags).map_or(node, |Token(at, _)| at);
+        Err(error(at, "`!` begins a YAML tag, and negates nothing; if it is part of the text, put the text in quotes"))
+    }
+
     fn scalar(&self, text: &str, style: TScalarStyle, may_be_null: bool) -> Result<Value, String> {
         let style = match style {
             TScalarStyle::Plain => Style::Plain,
@@ -238,6 +260,12 @@ impl Tree<'_> {
         };
         if style == Style::Plain && may_be_null && self.schema.nulls.contains(&text) {
             return Ok(Value::Null);
+        }
+        if style == Style::Plain && (text.starts_with(['“', '”', '„', '‘', '’', '‚']) || text.ends_with(['“', '”']))
+        {
+            return Err(
+                "YAML takes curly quotes for part of the text; use straight quotes instead, or around them".to_owned()
+            );
         }
         Ok(Value::Text((self.schema.text)(text, style)?.into()))
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{limit::Limit, proto::Entry, quoted};
 
-use super::{Level, Node, Rule, RuleSet, Values};
+use super::{Level, Node, Rule, RuleSet, Values, wildcards::Index};
 
 /// The most names that a message lists.
 const MAX_LISTED: usize = 10;
@@ -108,7 +108,7 @@ impl RuleSet {
 /// Returns the rule that the entries would have if the first one did not select `item`, whose value is `value`.
 fn general_rule<'a>(level: &'a Level, entries: &[Entry], value: Option<&[u8]>, item: &Node) -> Option<&'a Rule> {
     let (first, rest) = entries.split_first()?;
-    let general = level.0.get(&first.key[..])?.without(value?, item)?;
+    let general = Index::new(level.0.get(&first.key[..])?).without(value?, item)?;
     let rules = if rest.is_empty() { &general.rules } else { general.next.find(rest) };
     rules.last().map(Arc::as_ref)
 }

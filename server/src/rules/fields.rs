@@ -138,10 +138,11 @@ impl<'a> Fields<'a> {
 
 fn wrong_type(node: &yaml::Node, what: &str, expected: &str) -> Fault {
     let found = match &node.value {
-        Value::Null => "empty".to_owned(),
-        Value::Text(text) => quoted(text),
-        Value::List(_) => "a list".to_owned(),
-        Value::Map(_) => "a mapping".to_owned(),
+        Value::Null => "empty",
+        // The text may be the token of a client.
+        Value::Text(_) => "text",
+        Value::List(_) => "a list",
+        Value::Map(_) => "a mapping",
     };
     fault(node.line, format!("{what} is {found}, must be {expected}"))
 }

@@ -11,13 +11,18 @@ use crate::{
     quoted,
 };
 
-use super::{Level, MAX_MESSAGES, MAX_PATH, Node, Rule, RuleSet, Values};
+use super::{Level, MAX_MESSAGES, MAX_PATH, Node, Rule, RuleSet, Values, wildcards::Index};
 
 /// Adds the warnings that need all files. `origins` has a file of each domain.
 pub(super) fn check(set: &mut RuleSet, origins: &HashMap<String, String>) {
-    let names = set.rules.iter().filter_map(|rule| Some((&*rule.domain, rule.name.as_deref()?))).collect();
-    let mut lint =
-        Lint { names, limits: &set.limits, has_lists: set.first_list.is_some(), warnings: &mut set.warnings };
+    let mut names = HashMap::<_, bool>::new();
+    for rule in &set.rules {
+        if let Some(name) = &rule.name {
+            *names.entry((&*rule.domain, &**name)).or_default() |= is_enforced(rule);
+        }
+    }
+    let compares = set.first_list.is_some() || set.rules.iter().any(|rule| rule.is_shadow);
+    let mut lint = Lint { names, limits: &set.limits, compares, warnings: &mut set.warnings };
     let mut domains: Vec<_> = set.domains.iter().collect();
     domains.sort_unstable_by_key(|(name, _)| *name);
     let with_rules: HashSet<_> = set.rules.iter().map(|rule| &*rule.domain).collect();
@@ -32,54 +37,90 @@ pub(super) fn check(set: &mut RuleSet, origins: &HashMap<String, String>) {
 }
 
 struct Lint<'a> {
-    /// The domain and the name of each rule that has one.
-    names: HashSet<(&'a str, &'a str)>,
+    /// The domain and the name of each rule that has one, and whether a rule of that name is enforced.
+    names: HashMap<(&'a str, &'a str), bool>,
     limits: &'a [Limit],
-    has_lists: bool,
+    /// Whether [`Self::compare`] can find anything.
+    compares: bool,
     warnings: &'a mut Vec<String>,
 }
 
-impl Lint<'_> {
-    fn level(&mut self, level: &Level, parents: &str) {
-        let mut items = Vec::new();
-        for (key, values) in &level.0 {
-            // Most long lists have neither nested items nor several limits, and need no search for a more general item.
-            let can_hide = values.items().any(|(_, node)| !node.next.0.is_empty() || node.rules.len() > 1);
-            items.extend(values.items().map(|(value, node)| (key, value, node, can_hide.then_some(values))));
+/// An item, and the items beside it that match its value too.
+struct Item<'a> {
+    key: &'a [u8],
+    node: &'a Node,
+    /// An earlier wildcard that takes all values of this one.
+    covering: Option<&'a Node>,
+    /// The item that would apply to the value, if this item did not exist.
+    general: Option<&'a Node>,
+}
+
+/// Returns the items of a level in the order of the files.
+fn items(level: &Level) -> Vec<Item<'_>> {
+    let mut items = Vec::new();
+    for (key, values) in &level.0 {
+        let index = Index::new(values);
+        // Most long lists have only plain limits, and need no search for a more general item.
+        let is_plain = |node: &Node| node.next.is_empty() && node.rules.len() <= 1 && !is_shadow(node);
+        let can_hide = !values.items().all(|(_, node)| is_plain(node));
+        for (value, node) in values.items() {
+            // Only a `*` matches a `*`, so a wildcard that matches this text matches all values of this item.
+            let first = value.filter(|value| value.contains(&b'*')).and_then(|pattern| index.matching(pattern).next());
+            let covering = first.filter(|first| !ptr::eq(*first, node));
+            let general = if can_hide { value.and_then(|value| index.without(value, node)) } else { None };
+            items.push((value, Item { key, node, covering, general }));
         }
-        items.sort_unstable_by_key(|(key, value, node, _)| (&node.place, *key, *value));
+    }
+    items.sort_unstable_by_key(|(value, item)| (&item.node.place, item.key, *value));
+    items.into_iter().map(|(_, item)| item).collect()
+}
+
+impl Lint<'_> {
+    /// `parents` has the keys that lead to the level. No warning has a value, because values may be API keys.
+    fn level(&mut self, level: &Level, parents: &str) {
         // The general items for which a block has caused a warning. A list of blocks must not crowd out other warnings.
         let mut warned_of_block = HashSet::new();
-        for (key, value, node, siblings) in items {
+        for Item { key, node, covering, general } in items(level) {
             if self.warnings.len() >= MAX_MESSAGES {
                 return;
             }
-            let label = value.map_or_else(|| key.to_vec(), |value| [key, &b"="[..], value].concat());
-            let path = abbreviated(&format!("{parents}{}", String::from_utf8_lossy(&label)), MAX_PATH);
-            let general = siblings.zip(value).and_then(|(siblings, value)| siblings.without(value, node));
+            let keys = abbreviated(&format!("{parents}{}", String::from_utf8_lossy(key)), MAX_PATH);
             let lost = general.and_then(|general| {
                 let lost = self.hidden_rule(general, node)?;
                 let is_repeated = self.is_block(node) && !warned_of_block.insert(ptr::from_ref(general));
                 (!is_repeated).then_some(lost)
             });
-            let mut warn = |cause: String| self.warnings.push(format!("{}: rule {path:?}: {cause}", node.place));
+            let mut warn = |cause: String| self.warnings.push(format!("{}: rule {keys:?}: {cause}", node.place));
+            if let Some(first) = covering {
+                warn(format!(
+                    "this item never matches, because the wildcard at {} comes first; swap them",
+                    first.place
+                ));
+            }
             for rule in &node.rules {
-                if let Some(name) = rule.replaces.iter().find(|name| !self.names.contains(&(&rule.domain, name))) {
+                let is_enforced = |name: &str| self.names.get(&(&rule.domain, name)).copied();
+                if let Some(name) = rule.replaces.iter().find(|name| is_enforced(name).is_none()) {
                     warn(format!("`replaces` has {}, but no rule of the domain has that `name`", quoted(name)));
+                }
+                if rule.is_shadow
+                    && let Some(name) = rule.replaces.iter().find(|name| is_enforced(name) == Some(true))
+                {
+                    warn(format!("this rule replaces {} even in shadow mode, so neither limit refuses", quoted(name)));
                 }
             }
             if let Some(lost) = lost {
                 warn(format!(
-                    "the limit of {:?} does not apply to this value; repeat it in this item, or set `unlimited` there",
-                    lost.path
+                    "the limit of {:?} at {} does not apply to this value; repeat it in this item, or set `unlimited` there",
+                    lost.keys, lost.place
                 ));
             }
-            if let Some(general) = general
-                && self.has_lists
+            if self.compares
+                && covering.is_none()
+                && let Some(general) = general
             {
-                self.compare_lists(general, node);
+                self.compare(general, node);
             }
-            self.level(&node.next, &(path + ","));
+            self.level(&node.next, &(keys + ","));
         }
     }
 
@@ -111,10 +152,18 @@ impl Lint<'_> {
         enforced.any(|rule| rule.limit.is_some_and(|at| self.limits[at].count == 0))
     }
 
-    /// Warns if a specific item, or an item nested in it, drops a limit from the list of its general counterpart.
-    fn compare_lists(&mut self, general: &Node, specific: &Node) {
-        if let Some(lost) = dropped_limit(&self.limits_of(general), &self.limits_of(specific)) {
-            // The message names no rule, because the value of a customer's item may be an API key.
+    /// Warns if a specific item, or an item nested in it, drops a limit of its general counterpart.
+    fn compare(&mut self, general: &Node, specific: &Node) {
+        if is_shadow(specific)
+            && specific.longest_limit().is_some()
+            && general.rules.iter().any(|rule| is_enforced(rule))
+        {
+            self.warnings.push(format!(
+                "{}: this item in shadow mode takes its requests away from the limit at {}, so none is refused; to try a \
+                 limit beside that one, give it a descriptor of its own",
+                specific.place, general.place
+            ));
+        } else if let Some(lost) = dropped_limit(&self.limits_of(general), &self.limits_of(specific)) {
             self.warnings.push(format!(
                 "{}: the limit \"{lost}\" does not apply here, because this item replaces the whole list at {}; repeat \
                  that limit in this item",
@@ -129,7 +178,7 @@ impl Lint<'_> {
         pairs.sort_unstable_by_key(|(general, specific)| (&specific.place, &general.place));
         for (general, specific) in pairs {
             if self.warnings.len() < MAX_MESSAGES {
-                self.compare_lists(general, specific);
+                self.compare(general, specific);
             }
         }
     }
@@ -138,6 +187,14 @@ impl Lint<'_> {
     fn limits_of(&self, item: &Node) -> Vec<Limit> {
         item.rules.iter().filter_map(|rule| Some(self.limits[rule.limit?])).collect()
     }
+}
+
+fn is_shadow(item: &Node) -> bool {
+    item.rules.iter().any(|rule| rule.is_shadow)
+}
+
+fn is_enforced(rule: &Rule) -> bool {
+    rule.limit.is_some() && !rule.is_shadow
 }
 
 /// Returns the longest limit of a general list whose period a specific item lacks. As many limits with other periods

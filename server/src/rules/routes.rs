@@ -5,38 +5,22 @@ pub(super) const KEYS_OF_CONSTANTS: [&str; 2] = ["generic_key", "header_match"];
 /// Text that marks a segment of a path as a regular expression. `.*` is absent, because `/index.*` is a good wildcard.
 const REGEX_MARKS: [&str; 7] = ["]+", "]*", "]{", ".+", "(.*", r"\d", r"\w"];
 
-/// Returns the wildcard that a value such as `/orders/{id}/pay` probably means, or `None` for an ordinary value.
-pub(super) fn intended_wildcard(key: &str, value: &str) -> Option<String> {
+/// Returns whether a value such as `/orders/{id}/pay` probably means a wildcard.
+pub(super) fn is_route_or_regex(key: &str, value: &str) -> bool {
     if KEYS_OF_CONSTANTS.contains(&key) {
-        return None;
-    } else if value == ".*" {
-        return Some("*".to_owned());
+        return false;
     }
-    let (start, path) = value.split_once('/')?;
-    // A path has no spaces, but a `User-Agent` has slashes and brackets.
-    if path.contains(' ') {
-        return None;
-    }
+    let Some((start, path)) = value.split_once('/') else { return value == ".*" };
     // The slash in this class does not end a segment.
     let path = path.trim_end_matches('$').replace("[^/]", "[^]");
-    let wildcard = path.split('/').map(with_wildcard).collect::<Vec<_>>().join("/");
-    (wildcard != path || start == "^").then(|| format!("{}/{wildcard}", start.trim_start_matches('^')))
+    // A path has no spaces, but a `User-Agent` has slashes and brackets.
+    !path.contains(' ') && (start == "^" || path.split('/').any(has_placeholder))
 }
 
-/// Replaces the placeholder in one segment of a path.
-fn with_wildcard(segment: &str) -> String {
+fn has_placeholder(segment: &str) -> bool {
     let is_named = segment.strip_prefix(':').is_some_and(|name| name.starts_with(char::is_alphabetic));
     let has_ipv6_address = segment.contains("::");
     let is_regex = segment == ".*" || (!has_ipv6_address && REGEX_MARKS.iter().any(|mark| segment.contains(mark)));
-    if is_named || is_regex {
-        return "*".to_owned();
-    }
-    for (open, close) in [('{', '}'), ('<', '>')] {
-        if let Some((before, rest)) = segment.split_once(open)
-            && let Some((_, after)) = rest.rsplit_once(close)
-        {
-            return format!("{before}*{after}");
-        }
-    }
-    segment.to_owned()
+    let encloses = |open, close| segment.split_once(open).is_some_and(|(_, rest)| rest.contains(close));
+    is_named || is_regex || encloses('{', '}') || encloses('<', '>')
 }

@@ -128,7 +128,9 @@ fn with_daily(count: u32) -> Descriptor {
 #[test]
 fn the_flag_for_a_limit_still_covers_the_limit_of_a_proxy() {
     avoid_the_end_of(86_400);
-    let (_folder, server) = start(&[item("key: k", &[short(2, ""), long(9, "")])], &[]);
+    // Unlike a window, a token bucket shares no count with the limit that a proxy sends.
+    let bucket = "{unit: day, requests_per_unit: 2, burst: 2}";
+    let (_folder, server) = start(&[item("key: k", &[bucket.to_owned(), long(9, "")])], &[]);
     let passes = || post(&server, &[with_daily(2)]).0 == 200;
     assert_eq!((Api::Json.admitted(&server, &["k"], 1), [(); 3].map(|()| passes())), (1, [true, true, false]));
     assert_eq!(field(&server.admin("/counts/d/k=Json?limit=2/day"), "used"), json!([2, 1]));

@@ -67,7 +67,7 @@ fn invalid_limits_in_a_list_are_rejected() {
         (vec![unlimited], "`unlimited` cannot be in a list"),
         (vec![named.clone(), replacing.clone()], "`replaces` has \"a\", so that limit of the same list never applies"),
         (vec![replacing, named], "`replaces` has \"a\", so that limit of the same list never applies"),
-        (vec![per("day", ""), "5".into()], "an item of `rate_limit` is \"5\", must be a mapping"),
+        (vec![per("day", ""), "5".into()], "an item of `rate_limit` is text, must be a mapping"),
         (vec![per("hour", "shadow_mode: true")], "\"shadow_mode\" belongs next to `key`"),
     ] {
         let error = check(&limits, &[]).unwrap_err();

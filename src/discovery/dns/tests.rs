@@ -122,3 +122,13 @@ fn system_configuration_is_read_without_touching_the_log() {
         assert_eq!((config.name_servers()[0].ip.to_string().as_str(), LINES.load(Relaxed)), (server, lines));
     }
 }
+
+#[test]
+fn system_configuration_may_have_what_the_c_library_accepts() {
+    let parse = |text: &str| SystemConf::default().parse(text.into()).unwrap().0;
+    let config =
+        parse(&format!("nameserver 127.0.0.2\nsearch .corp.example {}.example other.example\n", "a".repeat(64)));
+    assert_eq!(Vec::from_iter(config.search().iter().map(ToString::to_string)), ["corp.example", "other.example"]);
+    assert_eq!(config.name_servers()[0].ip.to_string(), "127.0.0.2");
+    assert_eq!(parse("search corp.example\n").name_servers()[0].ip.to_string(), "127.0.0.1");
+}
