@@ -26,7 +26,7 @@ def start_task(program: str, number: int) -> subprocess.Popen[bytes]:
         run("ip", *command.split())
     guide = (SERVER.parent / "src/guide/platforms.md").read_text()
     (recipe,) = re.findall(r"## Docker Swarm\n.*?```toml\n(.*?)```", guide, re.DOTALL)
-    settings = {**tomllib.loads(recipe), "bind": "0.0.0.0:7946", "name_servers": f"{HOST}:53"}
+    settings = {**tomllib.loads(recipe), "bind": "0.0.0.0:7946", "name_servers": f"{HOST}:53", "secret": "ab" * 32}
     variables = [f"PEERLIMIT_{name.upper()}={value}" for name, value in settings.items()]
     server = [program, "swarm.yaml", "--host=0.0.0.0", "--exact", "--refuse-on-timeout", "--exact-timeout=30s"]
     return spawn(f"task-{number}", "ip", "netns", "exec", f"pod{number}", "env", *variables, *server)

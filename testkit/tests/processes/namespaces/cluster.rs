@@ -3,7 +3,7 @@
 use std::{ops::Range, process::Stdio};
 
 use super::host::{Host, required};
-use crate::node_process::{Load, NODE, Node, eventually};
+use crate::node_process::{Load, Node, eventually};
 
 pub(crate) const RATE: f64 = 100.0;
 pub(crate) const BURST: f64 = 50.0;
@@ -151,7 +151,7 @@ impl Cluster {
 fn start_node(hosts: &[Host; 2], index: usize, name: &str) -> Node {
     // Nothing else runs in these namespaces, so fixed ports are free.
     let addr = |index: usize| format!("{}:{}", hosts[index / NODES].addr(), 7946 + index);
-    let mut command = hosts[index / NODES].command(NODE);
+    let mut command = hosts[index / NODES].node();
     command.args(["--rate", "100/s", "--burst", "50", "--bind", &addr(index), "--discover-interval", "300ms"]);
     command.args(["--name", name, "--probe-interval", "300ms", "--suspicion-timeout", "600ms"]);
     command.args((0..ALL).flat_map(|peer| ["--peer".to_owned(), addr(peer)]));

@@ -11,7 +11,7 @@ use super::{
     pods::{Pod, Pods, Publish, see_each_other},
     switch::{Families, Switch},
 };
-use crate::node_process::{NODE, eventually};
+use crate::node_process::eventually;
 
 /// Checks that the pods share one bucket: if one pod consumes permits, all other pods must have fewer permits left.
 fn assert_one_shared_bucket(pods: &mut [Pod]) {
@@ -75,7 +75,7 @@ fn advertised(host: &Host, bind: &str) -> Result<IpAddr, String> {
 
 /// Starts a node, and returns the IP address that it advertises. If startup fails, returns its stderr output.
 pub(super) fn advertised_with(host: &Host, args: &[&str]) -> Result<IpAddr, String> {
-    let mut command = host.command(NODE);
+    let mut command = host.node();
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut process = command.spawn().unwrap();
     // Writing fails if the process has already exited.

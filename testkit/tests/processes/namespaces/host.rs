@@ -79,6 +79,13 @@ impl Host {
         command
     }
 
+    /// Returns a command that runs the program `node` on this host. All nodes have the same secret.
+    pub(crate) fn node(&self) -> Command {
+        let mut command = self.command(crate::node_process::NODE);
+        command.args(["--secrets", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/namespaces/test.secret")]);
+        command
+    }
+
     /// Sets the DNS server of this host. Writes an `/etc/resolv.conf` like that of a Kubernetes pod.
     pub(crate) fn set_dns_server(&mut self, server: IpAddr) -> Result<(), String> {
         let etc = Path::new("/etc/netns").join(&self.namespace);

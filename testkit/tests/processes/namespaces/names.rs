@@ -9,14 +9,14 @@ use super::{
     switch::{Families, Switch},
 };
 
-use crate::node_process::{NODE, Node};
+use crate::node_process::Node;
 
 const PORT: u16 = 7946;
 
 /// Starts a node on `host`. Its list of peers contains only `peer`.
 fn start(host: &Host, peer: &str) -> Node {
     let (bind, peer) = (format!("{}:{PORT}", host.addr()), format!("{peer}:{PORT}"));
-    let mut command = host.command(NODE);
+    let mut command = host.node();
     Node::spawn(command.args(["--bind", &bind, "--peer", &peer, "--discover-interval", "500ms"]))
 }
 

@@ -5,7 +5,7 @@ use super::{
     host::{CABLE, required},
     switch::{Families, Switch},
 };
-use crate::node_process::{NODE, Node, eventually};
+use crate::node_process::{Node, eventually};
 
 #[test]
 fn node_advertises_its_address_in_the_chosen_network() {
@@ -45,7 +45,7 @@ fn nodes_join_through_a_network_that_they_do_not_advertise() {
         host
     });
     let mut nodes = hosts.each_ref().map(|host| {
-        let mut command = host.command(NODE);
+        let mut command = host.node();
         command.args(["--bind", "0.0.0.0:7946", "--advertise-network", "172.16.0.0/12", "--rate", "50/d"]);
         Node::spawn(command.args(["--peer", "10.78.1.1:7946"]))
     });

@@ -15,7 +15,7 @@ use super::{
     switch::{Families, Switch},
 };
 
-use crate::node_process::{Load, NODE, Node};
+use crate::node_process::{Load, Node};
 
 /// The name of the headless service.
 const NAME: &str = "hello-peers.default.svc.cluster.local";
@@ -116,7 +116,7 @@ impl Pods {
         }
         self.started += 1;
         let name = format!("pod-{}", self.started);
-        let mut command = host.command(NODE);
+        let mut command = host.node();
         let (burst, dns, discover) =
             (self.quota.burst.to_string(), format!("{NAME}.:{PORT}"), format!("{}ms", self.discover.as_millis()));
         command.args(["--rate", self.quota.rate, "--burst", &burst, "--name", &name]);

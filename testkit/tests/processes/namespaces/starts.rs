@@ -6,11 +6,11 @@ use super::{
     host::{Host, required},
     switch::{Families, Switch},
 };
-use crate::node_process::{NODE, Node, eventually};
+use crate::node_process::{Node, eventually};
 
 /// Starts a node whose only seed is the host 1.
 fn start(host: &Host) -> Node {
-    let mut command = host.command(NODE);
+    let mut command = host.node();
     command.args(["--bind", "0.0.0.0:7946", "--advertise-network", "10.78.0.0/16", "--peer", "10.78.1.1:7946"]);
     Node::spawn(command.args(["--rate", "1/d"]).stderr(Stdio::piped()))
 }
