@@ -166,8 +166,8 @@ impl Limit {
     /// Returns this limit, which a proxy has sent, in the windows and the scope of a rule with the same period. Both then
     /// use one count.
     pub(crate) fn like(self, rule: Self) -> anyhow::Result<Self> {
-        // A token bucket would take a plan for each number.
-        if rule.burst.is_some() || self.count == 0 {
+        // A token bucket would take a plan for each number. A plain limit of 0 is neither a bucket nor a window.
+        if rule.burst.is_some() || self.count == 0 || (rule.count == 0 && rule.calendar.is_none()) {
             return Ok(Self { scope: rule.scope, ..self });
         }
         let plain = Self { count: self.count, calendar: None, ..rule };
@@ -194,13 +194,11 @@ impl Limit {
         self.burst.is_some() || self.count == 0
     }
 
-    /// Returns the limit of the library's plan that this one needs. Windows in one zone share a plan, unless they refuse
-    /// all requests.
-    pub(crate) fn required_plan(self) -> anyhow::Result<Option<Self>> {
-        if self.needs_plan() {
-            return self.own_plan().map(Some);
-        }
-        self.time_zone().map(|_| Self { count: u32::MAX, ..self }.own_plan()).transpose()
+    /// Returns the limits of the library's plans that a rule with this limit needs, the one for its own requests first.
+    /// Windows in one zone share a plan, unless they refuse all requests. A proxy may send another number even then.
+    pub(crate) fn required_plans(self) -> anyhow::Result<Vec<Self>> {
+        let of_zone = self.time_zone().map(|_| Self { count: u32::MAX, ..self });
+        self.needs_plan().then_some(self).into_iter().chain(of_zone).map(Self::own_plan).collect()
     }
 
     /// Returns the limit of a plan with this one's count and zone. A request names the start day.

@@ -182,6 +182,11 @@ async fn a_sent_limit_keeps_the_count_and_the_window_of_its_rule() {
             async |it| rig.decider.count_of("d", it).await.unwrap().unwrap().local_usage().window.map(|it| it.end);
         assert_eq!(end(&of_proxy).await, end(&of_rule).await, "{fields}");
         assert_limit(&rig, with_limit("id=1", 3, Unit::Day), 3).await;
+        // The second reload removes the plans of the first rules.
+        for _ in 0..2 {
+            rig.load(&[monthly(1, 0, fields)]);
+            assert_eq!(rig.state_of(sent(11)).await, (Refused, 0), "{fields}");
+        }
     }
 }
 

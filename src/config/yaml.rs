@@ -261,7 +261,8 @@ impl Tree<'_> {
         if style == Style::Plain && may_be_null && self.schema.nulls.contains(&text) {
             return Ok(Value::Null);
         }
-        if style == Style::Plain && (text.starts_with(['“', '”', '„', '‘', '’', '‚']) || text.ends_with(['“', '”']))
+        if style == Style::Plain
+            && (text.starts_with(['“', '”', '„', '‘', '’', '‚', '«', '»', '＂']) || text.ends_with(['“', '”']))
         {
             return Err(
                 "YAML takes curly quotes for part of the text; use straight quotes instead, or around them".to_owned()

@@ -51,7 +51,11 @@ impl<'a> Fields<'a> {
             [(ITEM_FIELDS, "next to `key`"), (LIMIT_FIELDS, "inside `rate_limit`"), (FILE_FIELDS, "at the top level")];
         let cause = match homes.iter().find(|(names, _)| names.contains(&&**name)) {
             Some((_, home)) => format!("the field {} belongs {home}; check the indentation", quoted(name)),
-            None => format!("unknown field {}, expected one of {}", quoted(name), names.join(", ")),
+            None => {
+                // Without a space after the colon, the name includes the value, which may be the token of a client.
+                let word = name.split_inclusive([':', ' ']).next().unwrap_or_default();
+                format!("unknown field {}, expected one of {}", quoted(word), names.join(", "))
+            }
         };
         Err(fault(*line, cause))
     }

@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, ptr, sync::Arc};
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
+use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 
 use crate::FastMap;
@@ -13,38 +14,45 @@ use super::{Node, Values, parse_range};
 const MAX_PIECE: usize = 64;
 
 /// The wildcards of one key, and their items, in the order of the files.
-pub(super) type Wildcards = IndexMap<Arc<str>, Arc<Node>, foldhash::fast::RandomState>;
+pub(super) type Wildcards = IndexMap<Arc<str>, Arc<Node>, RandomState>;
 
 /// Finds the items of one key that match a value, without trying each wildcard.
 pub(super) struct Index<'a> {
     values: &'a Values,
-    /// For each wildcard, a piece of the text that all its values contain. `None` without wildcards.
-    pieces: Option<AhoCorasick>,
+    /// Finds the pieces of `groups`. `None` without wildcards.
+    searcher: Option<AhoCorasick>,
+    /// The positions of the wildcards, each under a piece of the text that all its values contain.
+    groups: IndexMap<&'a [u8], Vec<usize>, RandomState>,
 }
 
 impl<'a> Index<'a> {
     pub(super) fn new(values: &'a Values) -> Self {
-        let patterns = values.wildcards.keys().map(Arc::as_ref);
         let mut uses = FastMap::<_, usize>::default();
-        for piece in patterns.clone().flat_map(pieces) {
+        for piece in values.wildcards.keys().flat_map(|pattern| pieces(pattern)) {
             *uses.entry(piece).or_default() += 1;
         }
-        let rarest = |pattern| pieces(pattern).min_by_key(|piece| (uses[piece], Reverse(piece.len())));
+        let mut groups = IndexMap::<_, Vec<_>, _>::default();
+        for (position, pattern) in values.wildcards.keys().enumerate() {
+            let rarest = pieces(pattern).min_by_key(|piece| (uses[piece], Reverse(piece.len())));
+            groups.entry(rarest.unwrap_or_default()).or_default().push(position);
+        }
         let build = || {
             AhoCorasick::builder()
                 .kind(Some(AhoCorasickKind::NoncontiguousNFA))
                 .prefilter(false)
-                .build(patterns.map(|pattern| rarest(pattern).unwrap_or_default()))
+                .build(groups.keys())
                 .expect("the number and the length of the pieces are bounded")
         };
-        Self { values, pieces: (!values.wildcards.is_empty()).then(build) }
+        Self { values, searcher: (!groups.is_empty()).then(build), groups }
     }
 
     /// Returns the items whose wildcards match a value, in the order of the files.
     pub(super) fn matching(&self, value: &[u8]) -> impl Iterator<Item = &'a Node> {
-        let found = self.pieces.iter().flat_map(|pieces| pieces.find_overlapping_iter(value));
-        let candidates: BTreeSet<_> = found.map(|found| found.pattern().as_usize()).collect();
-        let items = candidates.into_iter().filter_map(|at| self.values.wildcards.get_index(at));
+        let found = self.searcher.iter().flat_map(|searcher| searcher.find_overlapping_iter(value));
+        let groups: BTreeSet<_> = found.map(|found| found.pattern().as_usize()).collect();
+        let mut candidates: Vec<_> = groups.into_iter().flat_map(|group| &self.groups[group]).collect();
+        candidates.sort();
+        let items = candidates.into_iter().filter_map(|position| self.values.wildcards.get_index(*position));
         items.filter(|(pattern, _)| matches(pattern.as_bytes(), value)).map(|(_, item)| &**item)
     }
 
