@@ -233,7 +233,7 @@ def guide_fits_its_program():
     check(re.fullmatch(rf"{service['metadata']['name']}\..*\.:{gossip}", given["PEERS"]), f"{path}: PEERS is wrong")
     selectors = [service["spec"]["selector"], deployment["spec"]["selector"]["matchLabels"]]
     check(selectors == [template["metadata"]["labels"]] * 2, f"{path}: a selector does not match the pods")
-    drain = int(re.search(r"deadline = after_signal\(Duration::from_secs\((\d+)", program)[1])
+    drain = int(re.search(r"limiter\.run\(Duration::from_secs\((\d+)", program)[1])
     needed = container["lifecycle"]["preStop"]["sleep"]["seconds"] + drain + CLOSE
     check(template["spec"]["terminationGracePeriodSeconds"] > needed, f"{path}: the shutdown takes up to {needed} s")
 

@@ -26,8 +26,6 @@
 //! To stop a replica, press Ctrl-C or send it SIGTERM. It finishes pending requests and sends its peers a
 //! final update before it exits.
 
-mod stop;
-
 use std::{error::Error, net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::{
@@ -44,8 +42,6 @@ use peerlimit::{
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, key},
 };
 use tokio::net::TcpListener;
-
-use stop::after_signal;
 
 /// How long open requests may take after a signal. It must cover the longest request.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -83,19 +79,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         builder = builder.secret(Secrets::from_file(file)?);
     }
     let limiter = builder.start_on_thread()?;
-    // Wait for the cluster's counts before accepting requests.
-    limiter.wait_for_counts().await;
-    let listener = TcpListener::bind(settings.listen).await?;
-    let deadline = after_signal(DRAIN)?;
-    let stop = after_signal(Duration::ZERO)?;
-    println!("listening on {}", listener.local_addr()?);
     tokio::spawn(upkeep(metrics.clone()));
     let service = service(&limiter, &settings.proxies, metrics)?.into_make_service_with_connect_info::<SocketAddr>();
-    tokio::select! {
-        served = axum::serve(listener, service).with_graceful_shutdown(stop) => served?,
-        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
-    }
-    limiter.close().await;
+    let serve = async |stop| {
+        let listener = TcpListener::bind(settings.listen).await?;
+        println!("listening on {}", listener.local_addr()?);
+        axum::serve(listener, service).with_graceful_shutdown(stop).await
+    };
+    limiter.run(DRAIN, serve).await?;
     println!("closed");
     Ok(())
 }

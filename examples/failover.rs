@@ -20,8 +20,6 @@
 //!
 //! The cluster counts every request that Redis admits, so the switch grants no second quota.
 
-mod stop;
-
 use std::{error::Error, net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::{Router, extract::ConnectInfo, http::StatusCode, routing::get};
@@ -31,8 +29,6 @@ use peerlimit::{
     stores::{failover::Failover, redis::Redis},
 };
 use tokio::net::TcpListener;
-
-use stop::after_signal;
 
 /// How long open requests may take after a signal. It must cover the longest request.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -68,7 +64,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
         builder = builder.secret(Secrets::from_file(file)?);
     }
     let node = builder.start_on_thread()?;
-    node.wait_for_counts().await;
     let limiter = Failover::builder(redis, node.scope("cluster", QUOTA))
         .timeout(TIMEOUT)
         .on_error(|side, error| println!("{side:?} failed: {error}"))
@@ -83,15 +78,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
         // A scope never fails, so only another kind of fallback leads here.
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
     };
-    let listener = TcpListener::bind(listen).await?;
-    let deadline = after_signal(DRAIN)?;
-    let stop = after_signal(Duration::ZERO)?;
-    println!("listening on {}", listener.local_addr()?);
     let router = Router::new().route("/", get(greet)).into_make_service_with_connect_info::<SocketAddr>();
-    tokio::select! {
-        served = axum::serve(listener, router).with_graceful_shutdown(stop) => served?,
-        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
-    }
-    node.close().await;
+    let serve = async |stop| {
+        let listener = TcpListener::bind(listen).await?;
+        println!("listening on {}", listener.local_addr()?);
+        axum::serve(listener, router).with_graceful_shutdown(stop).await
+    };
+    node.run(DRAIN, serve).await?;
     Ok(())
 }

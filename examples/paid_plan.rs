@@ -23,8 +23,6 @@
 //!
 //! The accounts stand for a database, but each process has a copy. So send an upgrade to each replica.
 
-mod stop;
-
 use std::{
     collections::HashMap,
     error::Error,
@@ -54,8 +52,6 @@ use peerlimit::{
 };
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-
-use stop::after_signal;
 
 /// How long open requests may take after a signal. It must cover the longest request, because a request that is
 /// cut off pays the estimate.
@@ -122,16 +118,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let redis = settings.redis.clone().map(|url| Redis::builder(url).timeout(TIMEOUT).build()).transpose()?;
     let limiter = settings.limiter()?;
     let service = Service::new(&limiter, |scope| settings.place(scope, redis.as_ref()))?;
-    limiter.wait_for_counts().await;
-    let listener = TcpListener::bind(settings.listen).await?;
-    let deadline = after_signal(DRAIN)?;
-    let stop = after_signal(Duration::ZERO)?;
-    println!("listening on {}", listener.local_addr()?);
-    tokio::select! {
-        served = axum::serve(listener, router(Arc::new(service))).with_graceful_shutdown(stop) => served?,
-        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
-    }
-    limiter.close().await;
+    let serve = async |stop| {
+        let listener = TcpListener::bind(settings.listen).await?;
+        println!("listening on {}", listener.local_addr()?);
+        axum::serve(listener, router(Arc::new(service))).with_graceful_shutdown(stop).await
+    };
+    limiter.run(DRAIN, serve).await?;
     Ok(())
 }
 

@@ -1,13 +1,13 @@
 //! Types for code that implements or wraps a [`RateLimiter`](crate::RateLimiter), and the names of futures.
 //!
 //! Most services need none of them. [`DynRateLimiter`] lets a program choose its kind of limiter at run time. [`Op`],
-//! [`Ask`], [`Policy`] and [`Refill`] appear in the methods of the trait. [`Answer`], [`Acquiring`] and [`Settling`] are
-//! futures, which you usually await without naming them.
+//! [`Ask`], [`Policy`] and [`Refill`] appear in the methods of the trait. [`Answer`], [`Acquiring`], [`Settling`] and
+//! [`Stop`] are futures, which you usually await without naming them.
 //!
 //! Each type can also be imported from the crate's root, as in `use peerlimit::DynRateLimiter`.
 
 pub use crate::{
-    limiter::Acquiring,
+    limiter::{Acquiring, Stop},
     rate_limiter::{Answer, Ask, DynRateLimiter, Op, Policy, Refill},
     reservation::Settling,
 };

@@ -15,8 +15,6 @@ mod key_ring;
 mod limits;
 mod mounted;
 mod settings;
-#[path = "../stop/mod.rs"]
-mod stop;
 
 use std::{
     error::Error,
@@ -31,7 +29,7 @@ use std::{
 
 use axum::{Router, middleware::map_request_with_state, routing::get};
 use peerlimit::{
-    DnsDiscoverer, Limiter, ScopeError, Secrets,
+    DnsDiscoverer, Limiter, ScopeError, Secrets, Stop,
     http::{Limit, RateLimitLayer},
 };
 use tokio::net::TcpListener;
@@ -40,7 +38,6 @@ use tracing_subscriber::{EnvFilter, filter::LevelFilter};
 use customers::{Customer, Customers, authenticate};
 use mounted::MountedFile;
 use settings::Settings;
-use stop::after_signal;
 
 /// How long pending requests get to finish after SIGTERM. The manifest's `terminationGracePeriodSeconds` must cover
 /// this time, the `preStop` pause, and 3 s for closing the limiter.
@@ -64,9 +61,6 @@ async fn main() -> ExitCode {
 
 async fn run() -> Result<(), Box<dyn Error>> {
     let settings = Settings::from_env()?;
-    // Handle signals from the start. Without a handler, SIGTERM would kill the process at once.
-    let deadline = after_signal(DRAIN)?;
-    let stop = after_signal(Duration::ZERO)?;
     // Install the recorder before the limiter starts, so that no metrics are lost.
     let metrics = admin::Metrics::install()?;
     let limiter = start(&settings)?;
@@ -88,19 +82,19 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let probes = TcpListener::bind(settings.admin).await?;
     let routes = admin::router(limiter.clone(), Arc::clone(&shutting_down), metrics);
     tokio::spawn(axum::serve(probes, routes).into_future());
-    let listener = TcpListener::bind(settings.listen).await?;
-    tracing::info!(listen = %listener.local_addr()?, admin = %settings.admin, "serving requests");
-    let stop = async move {
-        stop.await;
-        tracing::info!("shutting down; finishing pending requests");
-        shutting_down.store(true, Ordering::Relaxed);
+    tracing::info!(admin = %settings.admin, "serving probes");
+
+    let service = service(&limiter, settings.customers)?;
+    let serve = async |stop: Stop| {
+        let listener = TcpListener::bind(settings.listen).await?;
+        tracing::info!(listen = %listener.local_addr()?, "serving requests");
+        let stop = async move {
+            stop.await;
+            shutting_down.store(true, Ordering::Relaxed);
+        };
+        axum::serve(listener, service).with_graceful_shutdown(stop).await
     };
-    tokio::select! {
-        served = axum::serve(listener, service(&limiter, settings.customers)?).with_graceful_shutdown(stop) => served?,
-        () = deadline => tracing::warn!(timeout = ?DRAIN, "pending requests took too long and were cut off"),
-    }
-    // Close the limiter last: admissions after `close` are neither published to the peers nor saved.
-    limiter.close().await;
+    limiter.run(DRAIN, serve).await?;
     tracing::info!("closed");
     Ok(())
 }

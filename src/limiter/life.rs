@@ -134,7 +134,7 @@ impl Limiter {
     }
 
     /// Stops the node: sends its last admissions to its peers, leaves the cluster, and ends all tasks. Call it before
-    /// the process exits.
+    /// the process exits, unless [`run`](Self::run) does.
     ///
     /// This takes until the port is free, and at most three seconds. With a
     /// [snapshot file](super::Builder::snapshot_file), the method then saves the last snapshot, and waits for the disk.

@@ -36,7 +36,7 @@ fn limited() -> Router {
 
 /// Returns a code block of the guide's section on uploads.
 fn recipe(language: &str) -> &'static str {
-    let section = include_str!("../../../docs/rare-setups.md").split_once("## Uploads").unwrap().1;
+    let section = GUIDE.split_once("## Uploads").unwrap().1;
     section.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0
 }
 

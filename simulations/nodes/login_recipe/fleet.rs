@@ -33,7 +33,7 @@ mod page {
 
             impl super::Logins {
                 pub fn with_closed_accounts(limiter: &Limiter) -> Self {
-                    Self { accounts: accounts(limiter).unwrap(), ..Self::new(limiter) }
+                    Self { accounts: accounts(limiter), ..Self::new(limiter) }
                 }
             }
         }

@@ -149,7 +149,7 @@ async fn counting_hops_needs_no_peer_address() {
 #[test]
 fn istio_recipe_finds_the_client() {
     const RECIPE: [&str; 3] = ["127.0.0.6", "::6", "10.0.0.0/8"];
-    assert!(include_str!("../../../docs/rare-setups.md").contains(&format!("networks({RECIPE:?})")));
+    assert!(include_str!("../../../src/guide/middleware.md").contains(&format!("networks({RECIPE:?})")));
     let extractor = |proxies| key::peer_addr().behind(proxies, ForwardedHeader::XForwardedFor);
     for sidecar in ["127.0.0.6", "::6"] {
         for list in ["192.0.2.7", "198.51.100.1,192.0.2.7,10.4.0.9"] {

@@ -2,11 +2,11 @@ use std::{error::Error, time::Duration};
 
 use axum::{Router, http::StatusCode, routing::get};
 use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
-use tokio::{net::TcpListener, signal::unix::{SignalKind, signal}};
+use tokio::net::TcpListener;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt::init(); // without a subscriber, you see no warnings
+    tracing_subscriber::fmt().init(); // without a subscriber, you see no warnings
     let var = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     // 1. Start the node on its own thread, where busy handlers cannot delay it.
@@ -28,27 +28,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let app = event_stream().route("/", get(hello));
 
-    // 3. Copy the counts from the running nodes, and only then open your port.
-    limiter.wait_for_counts().await;
-    let stop = after_signal(Duration::ZERO)?;
-    let deadline = after_signal(Duration::from_secs(5))?; // must cover your longest request
-    let listener = TcpListener::bind(var("HTTP")?).await?;
-    tokio::select! {
-        served = axum::serve(listener, app).with_graceful_shutdown(stop) => served?,
-        () = deadline => eprintln!("requests are still open; stopping anyway"),
-    }
-
-    // 4. Hand the last counts to the other nodes.
-    limiter.close().await;
+    // 3. Serve until SIGTERM or SIGINT. Open requests then get five seconds.
+    let http = var("HTTP")?;
+    limiter.run(Duration::from_secs(5), async |stop| {
+        axum::serve(TcpListener::bind(http).await?, app).with_graceful_shutdown(stop).await
+    }).await?;
     Ok(())
-}
-
-/// Returns a future that ends `delay` after SIGTERM or SIGINT.
-fn after_signal(delay: Duration) -> std::io::Result<impl Future<Output = ()>> {
-    let mut sigterm = signal(SignalKind::terminate())?;
-    let mut sigint = signal(SignalKind::interrupt())?;
-    Ok(async move {
-        tokio::select! { _ = sigterm.recv() => {}, _ = sigint.recv() => {} }
-        tokio::time::sleep(delay).await;
-    })
 }

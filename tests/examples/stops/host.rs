@@ -34,10 +34,15 @@ impl Process {
         self.child.wait().unwrap()
     }
 
-    /// Sends a signal such as `TERM`. Asserts that the process has run until then, and that it exits with 0.
-    pub(super) fn stop(&mut self, signal: &str) {
+    /// Sends a signal such as `TERM`. Asserts that the process has run until then.
+    pub(super) fn signal(&mut self, signal: &str) {
         assert_eq!(self.child.try_wait().unwrap(), None, "ended without a signal: {}", self.output());
         assert!(Command::new("kill").args(["-s", signal, &self.child.id().to_string()]).status().unwrap().success());
+    }
+
+    /// Sends a signal, and asserts that the process exits with 0.
+    pub(super) fn stop(&mut self, signal: &str) {
+        self.signal(signal);
         let status = self.wait();
         assert!(status.success(), "{status} after SIG{signal}: {}", self.output());
     }

@@ -1,8 +1,9 @@
 //! Starts and stops the programs that users copy, as a platform does: without an input, and with signals.
 
 mod host;
+mod run;
 
-use std::{env, thread};
+use std::thread;
 
 use host::Host;
 
@@ -71,57 +72,6 @@ fn kubernetes_example_serves_only_its_customers() {
         assert!(!service.wait().success());
         assert!(service.output().contains(error) && !service.output().contains("sk-1"), "{}", service.output());
     }
-}
-
-/// The program in the guide's page `deploying`, with the two lines of "Keeping counts", and with one more route.
-mod deploying {
-    include!("deploying.rs");
-
-    fn event_stream() -> Router {
-        use axum::response::sse::{Event, Sse};
-        use tokio_stream::{StreamExt as _, once, pending};
-
-        let events = || once(std::io::Result::Ok(Event::default().data("open"))).chain(pending());
-        Router::new().route("/events", get(async move || Sse::new(events())))
-    }
-
-    pub(super) fn run() {
-        main().unwrap();
-    }
-}
-
-#[test]
-fn program_of_the_guide_keeps_its_counts_through_a_stop_with_an_open_stream() {
-    // The test program starts itself as the service.
-    if env::var_os("PEERLIMIT_IS_SERVICE").is_some() {
-        return deploying::run();
-    }
-    let block = |page: &'static str, at| page.split("```").nth(at).unwrap().split_once('\n').unwrap().1;
-    let diff = block(include_str!("../../../src/guide/keeping.md"), 1);
-    let changed: String = diff.split_inclusive('\n').map(|line| &line[1..]).collect();
-    let program = block(include_str!("../../../src/guide/deploying.md"), 3).replace("Router::new()", "event_stream()");
-    let program = program.replace("        .start_on_thread()?;\n", &changed);
-    assert!(program == include_str!("deploying.rs"), "deploying.rs must be:\n{program}");
-    // Each start has another secret.
-    let script = format!(
-        "export SECRET=$(openssl rand -hex 32) DIGEST_SECRET=$(cat digest) SNAPSHOT=counts
-        PEERLIMIT_IS_SERVICE=1 PEERS=10.0.0.1:7946 HTTP=0.0.0.0:8080 exec /proc/{}/exe --exact --nocapture {}",
-        std::process::id(),
-        thread::current().name().unwrap(),
-    );
-    with_each_signal(&[("deploying", script)], |host, _, script, signal| {
-        host.run("openssl rand -hex 32 >digest");
-        let two_statuses = || host.run(&format!("{STATUS} 'localhost:8080/?[1-2]'"));
-        let mut service = host.serve(script, 8080);
-        assert_eq!(two_statuses(), "200200");
-        let stream = host.start(&format!("exec {CURL} localhost:8080/events"));
-        stream.wait_for_output("data: open");
-        service.stop(signal);
-        assert!(service.output().contains("requests are still open"), "{}", service.output());
-
-        let _restarted = host.serve(script, 8080);
-        assert_eq!(two_statuses(), "200429");
-    });
 }
 
 #[test]

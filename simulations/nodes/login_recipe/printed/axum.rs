@@ -1,11 +1,11 @@
-use std::{error::Error, net::SocketAddr};
+use std::{error::Error, net::SocketAddr, time::Duration};
 
 use axum::extract::{ConnectInfo, State};
 use axum::http::{StatusCode, request::Parts};
 use axum::{Router, response::Result, routing::post};
 use logins::{Logins, Outcome};
 use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer, keys};
-use tokio::{net::TcpListener, signal::{ctrl_c, unix::{SignalKind, signal}}};
+use tokio::net::TcpListener;
 
 async fn login(
     State((logins, hops)): State<(Logins, usize)>,
@@ -40,12 +40,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .route("/login", post(login))
         .with_state((Logins::new(&limiter), var("HOPS")?.parse()?))
         .into_make_service_with_connect_info::<SocketAddr>();
-    limiter.wait_for_counts().await; // copies the counts of the running nodes
-
-    let mut sigterm = signal(SignalKind::terminate())?;
-    let stop = async move { tokio::select! { _ = sigterm.recv() => {}, _ = ctrl_c() => {} } };
-    let listener = TcpListener::bind(var("HTTP")?).await?;
-    axum::serve(listener, app).with_graceful_shutdown(stop).await?;
-    limiter.close().await; // hands this node's keys to the other nodes
+    let http = var("HTTP")?;
+    limiter.run(Duration::from_secs(5), async |stop| {
+        axum::serve(TcpListener::bind(http).await?, app).with_graceful_shutdown(stop).await
+    }).await?;
     Ok(())
 }

@@ -222,5 +222,5 @@ fn incomplete_request_does_not_block_the_shutdown() {
     assert_eq!(pod.ask("bob"), 200);
     pod.signal("TERM");
     assert!(pod.wait().success());
-    assert!(pod.has_logged("were cut off") && pod.has_logged("closed"));
+    assert!(pod.has_logged("requests are still open") && pod.has_logged("closed"));
 }
