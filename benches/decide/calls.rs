@@ -1,4 +1,23 @@
 //! Measures the calls that the guide teaches, on one thread and on two. The node is that of [`service`](crate::service).
+//!
+//! `benches/times` prints these results, which are from the machine of `docs/performance.md`. The ratio compares an
+//! admission for 1,000 keys with a plain decision of governor, which has no plans or rules. The last two rows use a
+//! `Configured`, for 20,000 customers whose billing months begin at different times.
+//!
+//! | call | ratio | speedup on two threads |
+//! |---|--:|--:|
+//! | `Configured::check` | 1.3 | 1.5 |
+//! | `with_quota`, with a kept handle | 1.3 | 1.4 |
+//! | `with_quota` for each request | 2.0 | 1.5 |
+//! | `plan` for each request | 1.9 | 1.5 |
+//! | a scope with a lockout | 1.7 | 1.5 |
+//! | a key with a rule | 2.8 | 1.6 |
+//! | `check_all` of three, beside three governors | 1.9 | 1.7 |
+//! | a sliding window | 8.8 | 1.3 |
+//! | `plan`, `starting_at` and `check` | 3.1 | 1.4 |
+//! | `plan`, `starting_at`, `reserve` and `settle` | 9.6 | 1.2 |
+//!
+//! `check_all` is slower if a scope has rules, a window or a caller's quota.
 
 use std::{hint::black_box, time::Duration};
 

@@ -1,6 +1,21 @@
 //! Measures the longest time that one public call takes.
 //!
 //! All rows use the wall clock, so they include waits for locks, and any time in which the system runs another thread.
+//!
+//! `benches/times` prints these results, which are from the machine of `docs/performance.md`. A busy machine adds
+//! several milliseconds. The last three rows use a local limiter.
+//!
+//! | longest call, in ms | median round | worst round |
+//! |---|--:|--:|
+//! | `check`, while a million keys arrive | 4.1 | 4.2 |
+//! | governor, while a million keys arrive | 28.4 | 43.5 |
+//! | the scan of 90,000 bans, each second | 7.1 | 7.4 |
+//! | `check`, while `set_rules` loads a million rules | 18.3 | 35.9 |
+//! | `block`, among a million calls | 236.8 | 266.9 |
+//!
+//! peerlimit's table grows a little with each new key, whereas governor's map copies a whole shard. With more cores, it
+//! has more and smaller shards. peerlimit's lists of bans, rules and blocked keys do have long steps. Requests for the
+//! keys in such a list wait meanwhile, and so do a few others.
 
 use std::{
     hint::black_box,

@@ -1,6 +1,18 @@
 //! Measures decisions as a service makes them: in a cluster with a secret, with rules, plans and calendar windows.
 //!
 //! The node has one idle peer in this process. Add `--features metrics` to include the counting of decisions.
+//!
+//! `benches/times` prints these results, which are from the machine of `docs/performance.md`. The table shows multiples
+//! of governor's time.
+//!
+//! | keys | a refusal | with 10,000 unrelated rules | a monthly plan | rateguard 0.7.4 |
+//! |---|--:|--:|--:|--:|
+//! | 1,000 | 1.11 | 1.09 | 1.37 | 1.38 |
+//! | 100,000 | 0.69 | 0.74 | 0.86 | 1.15 |
+//!
+//! governor keeps `String` keys in a `DashMap`, which is fast while they fit into the CPU's cache. It also gains more
+//! from fat LTO. rateguard has no peers here, and tracks all keys. A local limiter without a secret has a faster hash
+//! function. Shadow mode and `track_top_keys` take a slower path.
 
 use peerlimit::{Limiter, Quota, Rules, Scope, Window};
 use peerlimit_benches::{

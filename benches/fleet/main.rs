@@ -4,6 +4,22 @@
 //! fails if a row misses a target. Further arguments select the rows whose names contain all of them.
 //! `PEERLIMIT_SEEDS=1` sets the number of seeds, but the row `bucket deploy` always has ten. The rows `real`, `saving`
 //! and `restart` run limiters on loopback. With `-- --quick`, the benchmark runs one small row.
+//!
+//! "Large clusters" in `docs/accuracy.md` has the main results, and the method. These are further rows:
+//!
+//! | nodes | requests a second | quota | abusers: admitted / central | kB/s | datagrams | merges (busiest node) |
+//! |--:|--:|---|--:|--:|--:|--:|
+//! | 30 | 200,000 | 1,000 per calendar minute | 1.004 | 220 | 1,240 | 7,900 (20,900) |
+//! | 30 | 200,000 | 100/s, resets and 1 % refunds | 1.001 | 228 | 2,350 | 7,300 (20,700) |
+//! | 30, and one that sums keys crashes | 200,000 | 100/s | 1.013 | 544 | 2,420 | 23,100 (37,500) |
+//! | 30, with 5 % loss | 200,000 | 100/s | 1.003 | 229 | 2,140 | 7,100 (20,300) |
+//! | 30 | 200,000 | 100/m, resets and 1 % refunds | 1.021 | 293 | 2,050 | 9,900 (23,000) |
+//! | 10, in a rolling deploy | 500,000 | 100/m | 1.038 | 2,035 | 2,000 | 43,300 (94,600) |
+//! | 30 | 12,500 | 60/m, and three longer quotas | 1.040 | 848 | 1,770 | 38,400 (39,400) |
+//! | 30, overloaded | 200,000 | 2,000/day | 1.002 | 2,156 | 2,010 | 95,700 (95,900) |
+//! | 30, overloaded: summing is off | 200,000 | 100/s | 1.004 | 2,140 | 2,000 | 108,900 (109,000) |
+//!
+//! The deploy of ten nodes has ten seeds, whose mean is 1.03.
 #![allow(clippy::expect_used, clippy::panic, reason = "a panic fails the benchmark")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 #![allow(clippy::disallowed_methods, reason = "real nodes run in real time")]

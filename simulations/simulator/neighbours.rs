@@ -151,6 +151,11 @@ fn quiet_counts_arrive_in_time_beside_each_neighbour() {
     }
 }
 
+/// Each of 3, 10 or 30 simulated nodes gets 50 to 1,000 calls a second in a busy scope, up to the cluster's capacity.
+/// The calls are checks, reservations, `usage` or resets.
+///
+/// The counts of quiet keys in other scopes reach all nodes within 220 ms, and within 270 ms on 30 nodes. With
+/// `Preset::Wan` and a delay of 30 ms, they need up to 605 ms.
 #[test]
 #[ignore = "takes minutes"]
 fn quiet_counts_arrive_in_time_at_each_size_and_rate() {

@@ -89,6 +89,8 @@ fn conservative(config: &mut EngineConfig) {
     config.on_partition = PartitionPolicy::Conservative;
 }
 
+/// Ten nodes get 400 requests a second, and are split into four and six for a minute. The test checks that both parts
+/// together admit 0.9 to 1.1 times the quota in the last 45 s.
 #[test]
 fn conservative_policy_keeps_a_split_cluster_within_the_quota() {
     let scenario = Scenario {

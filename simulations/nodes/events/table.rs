@@ -1,4 +1,15 @@
 //! Compares the table of events in `docs/accuracy.md` with a new measurement on whole nodes.
+//!
+//! A timeout of 50 ms trades the limit for short waits. It is too short to bypass an owner that is far away, or that
+//! has never answered the node. Each node then decides alone, and can grant the whole quota. A lone request for all 100
+//! permits shows this most clearly: a node bypasses an owner only after twelve unanswered datagrams, and that request
+//! sends the fewest. A wait can exceed the timeout by some milliseconds, because tokio rounds the timer of each resend
+//! up.
+//!
+//! "Charged too much" comes on top: mostly the refunds that a killed node has not published, or that a node sends
+//! before their owner is overdue. A mostly local scope loses more of these, because fewer other requests reveal the
+//! failure. "Charged too little" is what the killed node has not published: in an approximate scope, its reservations
+//! of the last 100 ms on average.
 
 use std::{fs, ops::Range};
 

@@ -144,6 +144,17 @@ fn counts_that_cannot_be_added_up_err_in_the_customers_favour() {
     });
 }
 
+/// Five simulated nodes with the default `max_memory` make 5,000 reservations a second, for 100,000 keys whose use
+/// follows Zipf's law. Each reserves 5 permits, and is settled at 1 after 2 s. One node is paused, or cut off with or
+/// without requests. The errors are in percent of what the cluster has used during the outage.
+///
+/// | outage | 30 or 60 s | 600 s |
+/// |---|---|---|
+/// | a pause, or a cut without requests | no error | no error |
+/// | a cut with requests | no error | up to 0.1 % too much, and 10 to 30 % too little |
+///
+/// In the last case, the updates of the lone node overflow its own log, and the cluster reports a partial merge. The
+/// range covers the test's seed, and 16 seeds at a tenth of the size.
 #[test]
 #[ignore = "takes minutes"]
 fn outages_at_full_size_charge_at_most_three_percent_too_much() {

@@ -1,5 +1,18 @@
 //! The sizing rule of the guide's page `sizing`. Three real nodes, each in a process of its own, fill one part of
 //! their memory after the other.
+//!
+//! The table shows the largest growth of a node's peak resident memory, and what the sizing rule allows, in MiB. Runs
+//! differ by up to 10 MiB.
+//!
+//! | filled so far | `max_memory` of 8 MiB | rule | of 64 MiB | rule |
+//! |---|--:|--:|--:|--:|
+//! | sums, buckets, the update log, waiting refunds, shared buckets and bans | 16 | 28 | 90 | 112 |
+//! | and the requests that an owner remembers | 24 | 52 | 93 | 136 |
+//! | and 100,000 slots, and surcharges | 58 | 100 | 125 | 184 |
+//!
+//! ```sh
+//! cargo test -p peerlimit-testkit --profile optimised --test load sizing:: -- --ignored --nocapture --test-threads 1
+//! ```
 
 use std::{
     env, io,

@@ -1,4 +1,12 @@
 //! The bounds of the work that completes failed calls.
+//!
+//! Two ignored tests measure a long outage. A scope with `OnTimeout::Refuse` gets 2,000 calls a second, a fifth of them
+//! refunds, while Redis is suspended for a minute. The build is not optimised, and other programs share the two cores.
+//!
+//! | suspended | growth of resident memory | requests pass after the return |
+//! |---|--:|--:|
+//! | a single server | 37 MiB | 0.2 s |
+//! | one of three masters of a Redis Cluster, which gets all calls | 37 MiB | 0.1 s |
 
 use std::time::{Duration, Instant};
 
