@@ -1,4 +1,7 @@
 //! The rule that chooses which of several limits an answer describes.
+//!
+//! `check_all` puts an exceeded soft limit before the admissions, and the middleware only breaks ties. The server has
+//! two more rules: `Verdict::strictest` chooses among the limits of a descriptor, and `envoy.rs` among the descriptors.
 
 use std::{cmp::Reverse, time::Duration};
 

@@ -1,4 +1,12 @@
 //! The identity of a window. Frames and snapshots contain it, so it is a stored format.
+//!
+//! The window's kind and expiry replace the last 48 bits of the digest. Rules and owners depend only on the first 64.
+//! So nodes need no reset message, any node can tell when a count expires, and a wrong clock touches other keys.
+//!
+//! Updates and tiers name only the kinds of calendar windows. So a fixed window uses the shortest kind that is long
+//! enough, its *carrier*: a window of 15 minutes is sent as an hour, but with its own expiry. Another 16 bits of the
+//! digest separate the fixed windows that have the same carrier and expiry. Nodes never send a fixed window's length or
+//! start, so customers with different starts can share a tier. An exact request includes its limit for the owner.
 
 use std::ops::Range;
 

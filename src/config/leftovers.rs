@@ -1,4 +1,6 @@
 //! Warnings about what a template leaves behind in valid settings: empty fields, and tokens that cannot be meant.
+//!
+//! They are no errors, because an error would stop a service that has started so far.
 
 use std::{
     fmt,

@@ -1,4 +1,6 @@
 //! Cells, and the two forms in which nodes send cells to each other: deltas and records.
+//!
+//! If an update arrives twice, only the rise of its cell is charged. Test: `known_permits_are_not_counted_again`.
 
 use std::{fmt, time::Duration};
 
@@ -190,6 +192,7 @@ impl NewPermits {
     /// `recent` permits are always charged. `missed` permits are skipped if they may be older than the refill time: the
     /// bucket may have regained them, so a charge could cause wrong refusals. The next anti-entropy record corrects the
     /// bucket instead. See "The two laws" in `docs/internals/proofs.md`.
+    // Test: `missed_permits_older_than_the_refill_time_are_not_charged`.
     pub fn charge(&self, refill_time: Duration) -> u64 {
         let missed = if self.gap <= refill_time { self.missed } else { 0 };
         self.recent.saturating_add(missed)

@@ -1,4 +1,7 @@
 //! Digests, the form in which keys and scope names are stored and sent.
+//!
+//! Rejected: use a cryptographic hash for digests without a secret. It would take several times as long as all other
+//! steps of a decision together.
 
 use siphasher::sip128::SipHasher13;
 use smallvec::SmallVec;

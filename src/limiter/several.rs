@@ -2,6 +2,8 @@
 //!
 //! Two owners cannot decide at one instant. So the limits decide one after the other, as in the middleware, and a
 //! request that does not pass them all is refunded.
+//!
+//! Test: `calls_decide_and_count_like_one_central_limiter`.
 
 use std::pin::Pin;
 

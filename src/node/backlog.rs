@@ -1,4 +1,7 @@
 //! For how long datagrams have waited in the node's socket.
+//!
+//! Requests may have queued at a paused owner, so the driver first reads the waiting datagrams.
+//! Test: `requests_that_queue_at_a_paused_owner_get_at_most_its_share`.
 
 use std::time::Duration;
 

@@ -22,6 +22,7 @@ pub(crate) enum Waiting {
 }
 
 /// Finishes the charges and refunds, and lets the node leave. Returns by [`Node::CLOSE_DEADLINE`].
+// Test: `close_waits_for_calls_to_redis`.
 pub(crate) async fn close(node: Option<&Node>, corrections: &Corrections, waiting: Waiting) {
     // The tasks of the calls run in the parent.
     if node.is_some_and(Node::has_forked) {

@@ -119,6 +119,7 @@ pub(crate) async fn refund<L: RateLimiter + Send + Sync + 'static>(consumed: Vec
 
 /// Awaits a call. The call moves to a task only if this future is dropped while it waits, because the caller may block
 /// the thread on which a task would run.
+// Test: `disconnect_at_any_step_of_a_refusal_refunds_each_limit_once`.
 pub(crate) async fn finish_if_dropped<T: 'static>(call: Pin<Box<dyn Future<Output = T> + Send>>) -> T {
     struct Guard<T: 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
 

@@ -6,6 +6,8 @@
 //!
 //! To stay fast, only a key's first decision after each flush stores the real level. The permits of further decisions
 //! are unpublished, so the next access adds them.
+//!
+//! Test: `reduced_share_leaves_no_surcharge_after_a_crash`.
 
 use std::{
     collections::BTreeMap,

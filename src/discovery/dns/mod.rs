@@ -1,4 +1,7 @@
 //! Discovery by DNS: A and AAAA records, or SRV records.
+//!
+//! Rejected: ask for SRV records to get past a DNS cache. That works only once, because the cache then holds these
+//! records too.
 
 mod system_conf;
 

@@ -1,4 +1,8 @@
 //! The vote of the members' clocks on the time of this node.
+//!
+//! Most members' clocks outvote a wrong wall clock. Test: `clock_that_is_seconds_ahead_costs_nothing`.
+//! A newcomer with few reports presumes the time of the member that serves its join.
+//! Test: `newcomer_has_the_time_of_the_cluster_before_it_has_heard_most_members`.
 
 use crate::{
     bucket::Timestamp,

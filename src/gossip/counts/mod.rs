@@ -5,6 +5,13 @@
 //!
 //! Each member states its [`Holding`] over UDP. The wait has no bound only while a live member that has ended its own wait
 //! has not sent its counts. Every other doubt may concern nodes that are waiting too.
+//!
+//! A ready node that lacks the counts of a member declines requests, and uses no shares.
+//! Test: `member_behind_a_firewall_for_tcp_changes_no_answer`.
+//! If each member with the counts is silent or declines, a node without the counts owns keys after all.
+//! Test: `keys_have_an_owner_while_the_only_old_node_is_silent`.
+//! If a member goes before a node has its counts, that node leaves its keys to later members too.
+//! Test: `node_that_outlives_a_rolling_restart_leaves_its_keys_to_the_successors`.
 
 mod holders;
 mod port;

@@ -1,4 +1,7 @@
 //! Fetches of all levels by a node that has already joined. Each one has a reason why cells are not enough.
+//!
+//! A node that was away for long may have missed a whole run, so it fetches all levels.
+//! Test: `node_fetches_the_counts_of_a_run_that_was_forgotten_during_its_absence`.
 
 use crate::{bucket::Timestamp, crdt::RunId, gossip::RarePath};
 

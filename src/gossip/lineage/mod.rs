@@ -3,6 +3,9 @@
 //! The log lists each run with the version up to which the levels have its updates. [`Lineage`] has the rest: when the
 //! runs have started, which of them the log has forgotten, and where the levels come from. Together they are the node's
 //! [`Contents`]. A peer states its own in a [`Report`], and [`relate`] compares the two.
+//!
+//! The log also lists the 256 runs that ended last, and any that still have cells, up to 768. Of the others, it keeps
+//! the range of their start times. So it can tell a new run from one that its levels already contain.
 
 mod ended;
 mod relation;

@@ -13,6 +13,7 @@ use crate::{bucket::Timestamp, table::Offset};
 /// Treating these datagrams as fresh would charge all their permits at once, and cause wrong refusals. They are
 /// therefore backdated to the start of the pause, which never overcharges. The node then fetches the current bucket
 /// state from its peers.
+// Test: `datagrams_buffered_during_a_pause_count_as_old`.
 #[derive(Debug)]
 pub(crate) struct Pauses {
     /// The process counts as paused if the engine gets no input for longer than this.
@@ -54,6 +55,8 @@ impl Pauses {
 
     /// Records the host's wall clock at a call to the engine. Returns by how much it has jumped ahead since the previous
     /// call. The monotonic clock stops in a frozen virtual machine, so only such a jump reveals the freeze.
+    // A frozen owner then gives up its keys, as after a pause.
+    // Test: `frozen_owner_that_was_declared_down_admits_nothing_twice`.
     pub(crate) fn note_wall_clock(&mut self, clock: Offset) -> Duration {
         self.wall_clock.replace(clock).map_or(Duration::ZERO, |before| clock.max(before).distance(before))
     }

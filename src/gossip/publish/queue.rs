@@ -67,6 +67,8 @@ impl Publisher<'_> {
         let weight = self.state.queue.permits_with(admission).saturating_mul(2 * peers);
         let remaining = self.core.replica.table.peek(meter, admission.digest, 0, now).remaining;
         // If the log drops the cells of a lost frame before their repair, the nodes can merge only partially.
+        // So the admissions are repeated if the log is too short.
+        // Test: `lost_broadcasts_cause_no_partial_merge_with_a_short_log`.
         let repair_time = self.core.config.pace.anti_entropy_interval.saturating_mul(Self::REPAIR_INTERVALS);
         let is_log_short = self.core.replica.log().has_lacked_room_since(now.saturating_sub(repair_time));
         self.enqueue(admission, weight > remaining || is_log_short, now)

@@ -3,6 +3,11 @@
 //!
 //! Without pressure, a push takes all urgent keys, and the pace makes up for it afterwards. Under pressure, that would
 //! hold up the next update of a spent key behind thousands of harmless ones.
+//!
+//! Keys are ranked by `unpublished permits / permits left`. A key that is passed over loses its urgency until its next
+//! admission, so an abuser rises in rank, and the hot path needs no second threshold. The flush gets the rest of each
+//! round for half a `sync_interval`, so that it keeps the delivery time. A longer flush is overloaded, and only fills
+//! the frames of the pushes.
 
 use std::time::Duration;
 

@@ -2,6 +2,8 @@
 //!
 //! A recall waits for each member's latest update of its key. A flush is sent only once, and so is a push while other keys
 //! need the budget. An owner that repeats its recall may lack that update, so the member sends the frame to it again.
+//!
+//! Test: `bursts_under_loss_get_no_more_beside_a_neighbour`.
 
 use std::{collections::VecDeque, time::Duration};
 

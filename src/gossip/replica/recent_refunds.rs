@@ -3,6 +3,8 @@
 //! Refunds go to all members, but reports and levels take other ways, so these can cross. A level may then lack a
 //! refund, or a refund may arrive before its admission. Most members never get that admission, so unlike an
 //! [unmatched](super::unmatched) refund, these wait for it only briefly.
+//!
+//! Test: `refund_that_overtakes_its_report_cancels_only_that`.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 

@@ -3,6 +3,8 @@
 //! Two sides can add up their counts if one of them still has all cells that the other one lacks. The larger side fills
 //! a log first, so both sides keep the cells of the smaller one. That side then loads the levels of the larger side,
 //! which needs the old cells as baselines.
+//!
+//! Test: `counts_add_up_while_the_cells_of_the_smaller_side_fit_into_a_log`.
 
 use std::time::Duration;
 

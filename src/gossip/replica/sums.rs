@@ -18,6 +18,7 @@ use super::{MergeTimes, Replica, Update};
 ///
 /// A level has no cells, but includes those of its sender. If this node lacks some of them, as in a join or after a
 /// partition, they arrive later, and must not be charged again. Nor may a peer add them to this node's level.
+// Test: `cells_that_follow_the_level_of_a_summer_count_once`.
 #[derive(Debug)]
 pub(super) struct Raised {
     by_key: BTreeMap<ScopedDigest, (u64, Timestamp)>,
@@ -95,6 +96,7 @@ impl Replica {
         match kind {
             SumKind::Level => {
                 // Refunds are subtracted even in doubt, because the max law would undo them.
+                // Test: `level_that_crosses_a_refund_does_not_undo_it`.
                 let (level, _) = Missing::from_raw(amount).adjusted(0, self.recent_refunds.in_transit(key, as_of));
                 let before = self.permits_in(key, now);
                 self.apply(Update { missing: Some(level), ..update }, quota, now, stats);

@@ -2,6 +2,11 @@
 //!
 //! A bucket holds neither more than its burst, nor more debt than the debt limit. So if the two halves arrive in the
 //! wrong order, the first one would be cut off, and the second one would count in full.
+//!
+//! Nodes A and B both get a refund of 10 before its admission. Their buckets are full, so each keeps the 10 as a
+//! *credit*. A then admits 15. The refund has reached B so late that it seems to follow these 15, so B spends its
+//! credit on them. A counts 15 with a credit of 10, and B counts 5 without one. When they compare their levels, B takes
+//! the higher one, 15. It must take A's credit too, or the delayed admission would raise its count to 25 instead of 15.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -34,12 +39,15 @@ struct Record {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Refunds of peers that found the bucket full. They are this node's *credit*, and cancel earlier admissions.
+    // Test: `refund_that_overtakes_its_admission_cancels_it`.
     PeerRefunds,
     /// Refunds of this node that found the bucket full. It publishes them once earlier admissions have arrived.
     OwnRefunds,
     /// Refunds of peers that this node may have missed, because their cell had no baseline. A later record settles them.
+    // Test: `record_settles_a_refund_that_a_delta_has_hidden`.
     DoubtfulRefunds,
     /// Missed admissions that the debt limit has cut off. They cancel the refunds that this node has missed with them.
+    // Test: `missed_reservations_beyond_the_debt_limit_cost_what_was_used`.
     CutAdmissions,
 }
 

@@ -20,6 +20,8 @@
 //! # Ok::<(), std::net::AddrParseError>(())
 //! ```
 
+// Keys are stored formats, so the tests of this module pin their bytes.
+
 use std::net::IpAddr;
 
 use http::Method;

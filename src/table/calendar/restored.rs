@@ -2,6 +2,9 @@
 //!
 //! A snapshot has the date of its host's clock. If that clock was outvoted, the node has chosen its windows by a time
 //! that the snapshot lacks, and that only the next vote brings back.
+//!
+//! A node that restarts alone keeps these windows for their length, up to an hour.
+//! Test: `outvoted_node_that_restarts_alone_keeps_the_counts_of_the_right_windows`.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -3,6 +3,9 @@
 //! Each [`Segment`] is an ordinary count, which peers and snapshots exchange like any other. A request counts in one
 //! segment, and must leave as many permits in it as the others have used. The table's decisions encode the sum of all
 //! segments, so owners and their requesters treat a sliding window as one count.
+//!
+//! A segment's period and number replace the last 64 bits of the digest. So an owner, an eviction and an update find
+//! the other segments without the quota.
 
 use std::sync::OnceLock;
 

@@ -2,6 +2,9 @@
 //!
 //! A clone of an `Arc` and a read lock each write one word. If all threads write the same word, its cache line moves
 //! between the cores, and two threads decide fewer requests than one. These types spread the threads over *stripes*.
+//!
+//! There are eight stripes. Threads still share the lock of a scope's cached refusals, and the reference count of a
+//! store.
 
 use std::{
     cell::Cell,

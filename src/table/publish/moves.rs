@@ -2,6 +2,8 @@
 //!
 //! An admission carries the quota of its bucket. But a refused request moves a bucket too, and the copies on peers would
 //! keep their former rate. So peers get such a move as an update of no permits.
+//!
+//! Test: `upgrade_relieves_a_spent_customer_as_in_one_process`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -39,6 +41,7 @@ struct Waiting {
 enum Lack {
     /// Admissions, and then the new quota, whose debt limit could cut the admissions off. So these keep the `former`
     /// quota, which is `None` for the scope's.
+    // Test: `quick_switches_get_at_most_the_largest_burst_and_the_highest_rate`.
     Admissions {
         former: Option<KeyQuota>,
     },

@@ -6,6 +6,8 @@
 //!
 //! Without the rule, a program that only peeks and charges would get wrong results: a key would keep its former quota
 //! after its plan has ended.
+//!
+//! Test: `key_returns_to_the_quota_of_its_scope`.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 

@@ -3,6 +3,12 @@
 //! A request holds the permits of each limit that it has passed until the last limit has answered. A burst thus fills
 //! the first limit, which refuses the other calls even if most of its permits are about to be refunded. Such a refusal
 //! names that limit's wait, and may use up its rest. So the limit that the burst really spends should come first.
+//!
+//! Rejected: let the server ask limits by period. An exact year with room for one call then lets a burst spend an
+//! approximate month.
+//!
+//! Rejected: let the server ask limits by room alone. The users of a team that has spent its minute get a wait of a
+//! month.
 
 use std::time::Duration;
 

@@ -9,6 +9,12 @@
 //!
 //! A withdrawal may be repeated, so the node sends it again when the owner answers. A paused owner finds its socket full
 //! of requests, whose withdrawals did not fit in.
+//!
+//! Test: `refund_waits_until_its_silent_owner_answers`.
+//! Test: `owner_that_returns_from_a_pause_charges_no_request_that_has_timed_out`.
+//!
+//! Rejected: repeat a refund that has timed out, with its old id. An owner under load forgets the id within seconds,
+//! and would make the refund twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,5 +1,7 @@
 //! The reports on their way to one summer. A link repeats each frame until the summer has acknowledged it, or gives the
 //! reports back, so that the node can publish them to all members.
+//!
+//! Test: `lost_and_repeated_reports_count_once`.
 
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 

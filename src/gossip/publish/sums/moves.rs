@@ -2,6 +2,8 @@
 //!
 //! Members learn of changes in different orders, so a level may reach a member that has a later summer for its key, or
 //! that is leaving. Each holder therefore passes a level on until a summer has acknowledged it.
+//!
+//! Test: `sums_survive_the_replacement_of_all_nodes_at_once`.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,9 @@
 //! This node as a summer: it adds up reports, and sends levels to all members.
+//!
+//! If deltas use up half of the burst, the summer sends its level although no report follows.
+//! Test: `sum_is_sent_when_published_permits_make_the_key_loud`.
+//! The summer of a window may crash, so it sends its level at each eighth of the quota.
+//! Test: `crash_of_a_summer_loses_less_than_an_eighth_of_a_window`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -37,6 +42,7 @@ pub(super) struct Summer {
     /// The keys that become due at a later time, in that order.
     soon: VecDeque<(Timestamp, ScopedDigest)>,
     /// The keys from whose last level the members have deducted a refund that it included.
+    // Test: `refunds_reach_the_sum_from_any_node`.
     deducted: BTreeSet<ScopedDigest>,
     next_levels: Timestamp,
     /// State of the GCRA that paces the levels: its theoretical arrival time.

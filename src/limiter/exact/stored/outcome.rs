@@ -2,6 +2,8 @@
 //! the outcome.
 //!
 //! A permit reaches Redis in at most one way: in its call, or in the local count that later calls carry.
+//!
+//! Under `Fail`, only settlements are delivered, because a direct caller may repeat its call.
 
 use crate::{
     bucket::Basis,

@@ -1,4 +1,6 @@
 //! The task that fetches the slots of a cluster, from any server that answers.
+//!
+//! A refresh asks the servers of the URLs last, since their names may have moved.
 
 use std::{
     mem,
