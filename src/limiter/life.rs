@@ -124,6 +124,12 @@ impl Limiter {
     ///   can. <!-- test: newcomers_warn_if_the_node_with_the_counts_is_paused -->
     /// - If discovery lists nothing, as after the DNS answer "no such name", or if each listed host refuses connections,
     ///   the node assumes that the cluster is new.
+    /// - It assumes the same if a firewall drops its packets for over 37 seconds, or if it restarts without a snapshot
+    ///   while all other nodes are down. So stop a node that cannot get the counts before you stop the others.
+    /// - A first node that lists no address, not even its own, does not listen for the nodes that list it after a
+    ///   restart.
+    /// - If a waiting node restarts with a sound snapshot that is younger than `counts_timeout`, its wait ends,
+    ///   although it lacks the later counts.
     /// - If a peer has only just begun to use a scope, for very many keys, its counts are complete only after a few
     ///   seconds.
     pub async fn wait_for_counts(&self) -> CountsStatus {

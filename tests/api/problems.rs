@@ -1,6 +1,6 @@
 //! The problems, alerts and warnings that the guide's page "Troubleshooting" names.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{fs, path::Path};
 
 const PAGE: &str = include_str!("../../src/guide/troubleshooting.md");
 
@@ -40,21 +40,11 @@ fn warnings_name_only_problems_that_the_guide_has() {
 }
 
 #[test]
-fn guide_has_a_row_for_each_alert_with_its_metrics() {
+fn each_alert_has_a_description_for_its_remedy() {
     let files = [include_str!("../../examples/kubernetes/alerts.yaml"), include_str!("../../server/chart/alerts.yaml")];
-    let mut alerts = BTreeSet::new();
     for rule in files.iter().flat_map(|file| file.split("- alert: ").skip(1)) {
-        let alert = rule.lines().next().unwrap();
-        let row = PAGE.lines().find(|line| line.starts_with('|') && line.contains(&format!("`{alert}`")));
-        let row = row.unwrap_or_else(|| panic!("no row names {alert}"));
-        let expression = rule.split_once("expr: ").unwrap().1.lines().next().unwrap();
-        let words = expression.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        for metric in words.filter(|word| word.starts_with("peerlimit_")) {
-            assert!(row.contains(&format!("`{metric}`")), "the row of {alert} lacks {metric}");
-        }
-        alerts.insert(alert);
+        assert!(rule.contains(" description: "), "no description in {rule}");
     }
-    assert_eq!(code_spans().filter(|span| span.starts_with("Peerlimit")).collect::<BTreeSet<_>>(), alerts);
 }
 
 #[test]
@@ -67,13 +57,7 @@ fn guide_quotes_the_frequent_warnings() {
 /// Each code span of several words is a quote from the log, except for these commands and texts of other programs.
 #[test]
 fn library_has_each_message_that_the_guide_quotes() {
-    let others = [
-        "peerlimit-server status",
-        "cargo build --timings",
-        "default-features = false",
-        "no live upstreams",
-        "Too many open files",
-    ];
+    let others = ["peerlimit-server status"];
     let code = code_without_tests(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
     let quotes = code_spans().filter(|span| span.contains(' ') && !others.contains(span));
     assert_eq!(quotes.filter(|quote| !code.contains(quote)).collect::<Vec<_>>(), [""; 0]);

@@ -20,8 +20,8 @@ use super::{
 /// The known senders: nodes that have proven that they have the secret.
 ///
 /// A sender is added only after one of its frames was decrypted. Beyond [`MAX_RUNS`] senders, the least recently seen
-/// one is evicted, non-members first. An attacker can then replay the evicted sender's old frames; `docs/security.md`
-/// explains why this does little harm.
+/// one is evicted, non-members first. An attacker can then replay the evicted sender's old frames; the module
+/// `seal` explains why this does little harm.
 pub(super) struct Inbound {
     senders: BTreeMap<RunId, Sender>,
     members: BTreeSet<RunId>,

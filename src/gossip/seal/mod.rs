@@ -10,9 +10,26 @@
 //!
 //! A nonce is never reused with the same key, even after a restart: keys depend on the run id, which is random and new
 //! after each start. A stream is identified by the run ids of its two ends, plus a number chosen by each end.
+//! Among a million runs, the probability that two run ids collide is 3 in 10^8.
 //!
 //! The formats of sealed frames are in [`wire`](super::wire). This module holds the [`Secrets`] of a node and derives
 //! keys from them. It also records which frames were received, so that no frame is processed twice.
+//!
+//! # Replays
+//!
+//! A node accepts a recorded frame if it started after the recording, or has forgotten the sender. It also accepts a
+//! recent datagram that was sent to another member. The effect depends on the frame:
+//!
+//! - The permits of an update, or of a current member's message of summing, count once, and overdraw a bucket by at
+//!   most one burst.
+//! - A request to an owner names no receiver. Each other member can perform it once more, which consumes or refunds its
+//!   permits again.
+//! - A ban holds on all nodes for the time that it had left, unless the receiver knows of a later unban.
+//! - A request to join names no receiver, so its sender is a member until
+//!   `suspicion_timeout`. <!-- test: replayed_announcement_adds_a_member_only_briefly --> Under `Conservative`, that
+//!   reduces the quota for five minutes.
+//! - Other messages of membership have no effect: they name their receiver's run, and an incarnation number.
+//! - The first frame of a TCP connection has no effect: the attacker cannot decrypt the answer.
 
 mod derive;
 mod digest_secret;

@@ -9,6 +9,9 @@
 //!
 //! Rejected: let the server ask limits by room alone. The users of a team that has spent its minute get a wait of a
 //! month.
+//!
+//! No order avoids all such refusals: requests on another node can hold a limit's permits too. While an owner is
+//! silent, a request also holds the permits of a tighter approximate limit until its timeout.
 
 use std::time::Duration;
 
