@@ -1,5 +1,6 @@
 # Alerts for one cluster of servers, as a rule file of Prometheus. The chart replaces the selector of the job.
 # The description of each alert has its remedy.
+# It selects by the labels `namespace`, `job` and `service`, so keep these labels if you relabel the targets.
 groups:
   - name: peerlimit-server
     rules:

@@ -110,7 +110,7 @@ impl Listener {
 
     fn new(name: &'static str, socket: TcpListener) -> io::Result<Self> {
         tracing::info!(port = name, address = %socket.local_addr()?, "listening");
-        describe_counter!(ACCEPT_ERRORS, "Failed attempts to accept a connection, by port");
+        describe_counter!(ACCEPT_ERRORS, "Connections beyond the limit of open files or --max-connections, by port");
         let max_connections = MAX_CONNECTIONS as usize;
         let errors = counter!(ACCEPT_ERRORS, "port" => name);
         Ok(Self {

@@ -25,7 +25,7 @@ const THREADS: usize = 16;
 const RULES: usize = 49_000;
 const UPLOADS: usize = 150;
 
-/// The allowance for a series of a rule.
+/// The allowance for a series of a rule, from the help of `--max-memory`.
 const SERIES: usize = 512;
 
 /// Returns the bytes that `docs/operation.md` demands, without the series of rules.

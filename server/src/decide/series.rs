@@ -111,7 +111,7 @@ impl AllSeries {
         for series in all() {
             series.write(text, NEAR_LIMIT, None, &series.near_limit);
         }
-        write_head(text, COST, "Permits that were charged or refunded, by rule");
+        write_head(text, COST, "Permits that were charged or refunded, by rule; charged includes each debt in full");
         for series in all() {
             series.write(text, COST, Some(("kind", "charged")), &series.charged);
             series.write(text, COST, Some(("kind", "refunded")), &series.refunded);

@@ -1,4 +1,14 @@
 //! Three Envoys under ten times the quota, each with its own server, of which one is killed and restarted.
+//!
+//! The servers are unoptimised builds, and the load lasts 20 s. One server is restarted five seconds after its kill.
+//!
+//! | limit | requests | quota | admitted | bound |
+//! |---|--:|--:|--:|--:|
+//! | 30 per second | 6,000 | 600 | 600 | 636 |
+//! | 100 per day | 1,000 | 100 | 100 | 102 |
+//!
+//! The number of admitted requests varies between runs, but stays within the bound unless a busy host stalls requests.
+//! The bound is the quota plus 2 %, plus the overshoot of each window if counts take 6 ms to reach the other servers.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
