@@ -21,15 +21,23 @@ pub(super) fn page(kind: Kind) -> String {
     read(&format!("docs/{kind:?}.md").to_lowercase())
 }
 
-/// Returns the title and the content of each code block of the pages that has a title.
+/// Returns the title and the content of each code block of the pages that has a title, and the name and content of
+/// each file in `examples/fragments`.
 fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
     static PAGES: LazyLock<String> = LazyLock::new(|| {
-        Kind::ALL.map(page).concat() + &["docs/proxies.md", "docs/rules.md", "docs/json.md"].map(read).concat()
+        let mut text = Kind::ALL.map(page).concat();
+        text.push_str(&["docs/proxies.md", "docs/rules.md", "docs/json.md"].map(read).concat());
+        for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/fragments")).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            let content = read(&format!("examples/fragments/{name}"));
+            text.extend([" title=\"", name.as_str(), "\"\n", content.as_str(), "```"]);
+        }
+        text
     });
     PAGES.split(" title=\"").skip(1).map(|rest| rest.split_once("```").unwrap().0.split_once("\"\n").unwrap())
 }
 
-/// Returns the code block of the pages that has the given title.
+/// Returns the code block of the pages that has the given title, or the fragment with that name.
 pub(crate) fn printed(title: &str) -> &'static str {
     blocks().find(|(other, _)| *other == title).expect(title).1
 }

@@ -40,6 +40,11 @@ fn run_line(server: &Server, line: &str) -> String {
     server.command(&words.skip(1).collect::<Vec<_>>())
 }
 
+/// Returns the rules of step 1.
+fn rules(kind: Kind) -> &'static str {
+    printed(if kind == Kind::Envoy { "envoy-rules.yaml" } else { "rules.yaml" })
+}
+
 /// A host with a service, the rules of step 1 and the secret of step 2.
 struct Host {
     kind: Kind,
@@ -54,20 +59,14 @@ struct Host {
 impl Host {
     fn new(kind: Kind) -> Self {
         let folder = Folder::new();
-        let rules = if kind == Kind::Envoy { "envoy-rules.yaml" } else { "rules.yaml" };
-        folder.write(rules, printed(rules));
+        folder.write("rules.yaml", rules(kind));
         shell(&format!("cd '{}'; {}", folder.path().display(), printed("secret.sh")));
         Self { kind, folder, service: Service::start(), http: Port::reserve(), grpc: Port::reserve() }
     }
 
-    /// Returns the title that a block has on this proxy's page.
-    fn title(&self, title: &str) -> String {
-        if self.kind == Kind::Envoy { format!("envoy-{title}") } else { title.to_owned() }
-    }
-
     /// Runs the page's command for the server, with `http` for 8080 and `grpc` for 8081.
     fn spawn_server(&self, title: &str, http: &str, grpc: &str) -> Server {
-        let args = printed(&self.title(title)).split_whitespace().skip(1).map(|word| match word {
+        let args = printed(title).split_whitespace().skip(1).map(|word| match word {
             "8080" => http,
             "8081" => grpc,
             "127.0.0.1:8082" => "127.0.0.1:0",
@@ -81,7 +80,7 @@ impl Host {
         self.spawn_server(title, &self.http.number(), &self.grpc.number()).ready()
     }
 
-    /// Follows step 3, and changes the server's port only in the file that step 2 names.
+    /// Follows step 3, and changes the server's port only in the file that this step names.
     fn start_proxy(&self) -> Proxy {
         let (kind, folder, port) = (self.kind, Folder::new(), Port::reserve());
         let page = page(kind);
@@ -169,9 +168,8 @@ fn a_live_site_refuses_nothing_until_the_check_is_done() {
         assert_eq!(clients.map(|client| searches(refusals, client)), [Some(1), None], "{kind:?}: {top}");
 
         // The minute of the address becomes a day, which no test sees end.
-        let rules = host.title("rules.yaml");
-        let daily = host.folder.write("new-rules", replaced(printed(&rules), "unit: minute", "unit: day"));
-        fs::rename(daily, host.folder.path().join(rules)).unwrap();
+        let daily = host.folder.write("new-rules", replaced(rules(kind), "unit: minute", "unit: day"));
+        fs::rename(daily, host.folder.path().join("rules.yaml")).unwrap();
         let entry = if kind == Kind::Envoy { "masked_remote_address=127.0.0.1/32" } else { "remote_address=127.0.0.1" };
         let usage = || run_line(&server, &replaced(printed("usage.sh"), "remote_address=127.0.0.1", entry));
         eventually("the new rules", || usage().contains("100 per day"));

@@ -1,0 +1,1 @@
+- request_headers: { header_name: ":method", descriptor_key: method }
