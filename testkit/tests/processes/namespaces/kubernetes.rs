@@ -129,7 +129,7 @@ fn key_ring_is_replaced_without_losing_peers() {
     assert_eq!(pods[0].count("cannot load the key ring"), 1);
 
     // A pod that has only the removed secret cannot join.
-    let late = network.pod(3, &Volume::new(&[OLD]));
+    let late = network.waiting_pod(3, &Volume::new(&[OLD]));
     eventually("the pod is ready without peers", || late.probe("/ready").0 == 200);
     assert!(late.probe("/health").1.starts_with("ready, 0 peers"), "{}", late.probe("/health").1);
     are_peers(&pods);

@@ -76,13 +76,20 @@ impl Network {
 
     /// Publishes the address of a new pod, starts the pod, and waits until it serves requests.
     pub(crate) fn pod(&mut self, number: u8, volume: &Volume) -> Pod {
+        let pod = self.waiting_pod(number, volume);
+        eventually("the pod serves requests", || pod.has_logged("serving requests"));
+        pod
+    }
+
+    /// Like [`Self::pod`], but waits only until the pod answers probes.
+    pub(crate) fn waiting_pod(&mut self, number: u8, volume: &Volume) -> Pod {
         let host = self.switch.plug(number, Families::V4).unwrap();
         self.published.push(host.addr().to_owned());
         self.dns.addresses(NAME, &self.published.iter().map(String::as_str).collect::<Vec<_>>());
         let name = format!("pod-{number}");
         let command = self.command(&host, &name, volume);
         let pod = self.spawn(command, name, host);
-        eventually("the pod serves requests", || pod.has_logged("serving requests"));
+        eventually("the pod answers probes", || pod.has_logged("serving probes"));
         pod
     }
 
