@@ -92,7 +92,7 @@ async fn flood_under_a_free_plan_resets_no_customer_of_a_paid_one() {
             let scope = limiter.scope("api", quota(10));
             scope.set_rules(Rules::new().plan("paid", quota(100_000)).plan("free", quota(free))).unwrap();
             let [paid, free] = ["paid", "free"].map(|plan| scope.plan(plan).unwrap());
-            (0..1_600).for_each(|id| _ = paid.charge(keys::number(id), used));
+            (0..1_600).for_each(|id| paid.charge(keys::number(id), used));
             flood(|id| _ = free.check_n(keys::number(id), cost)).await;
             assert_eq!(reset(&paid, 1_600, used), 0, "{window:?}, {cost} for each key of the flood");
         }
@@ -104,7 +104,7 @@ async fn flood_under_the_quota_of_a_scope_resets_no_customer_of_a_plan() {
     let free = lone().await.scope("api", Quota::per_day(5));
     free.set_rules(Rules::new().plan("paid", Quota::per_day(100_000))).unwrap();
     let paid = free.plan("paid").unwrap();
-    (0..1_600).for_each(|id| _ = paid.charge(keys::number(id), 1_000));
+    (0..1_600).for_each(|id| paid.charge(keys::number(id), 1_000));
     flood(|id| _ = free.check_n(keys::number(id), 4)).await;
     assert_eq!(reset(&paid, 1_600, 900), 0);
 }
@@ -113,9 +113,9 @@ async fn flood_under_the_quota_of_a_scope_resets_no_customer_of_a_plan() {
 async fn new_customers_evict_a_flood_rather_than_other_customers() {
     let limiter = lone().await;
     let (months, logins) = (limiter.scope("months", month(1_000)), limiter.scope("logins", Quota::per_hour(5)));
-    (0..7_000).for_each(|id| _ = months.charge(keys::number(id), 10));
+    (0..7_000).for_each(|id| months.charge(keys::number(id), 10));
     flood(|id| _ = logins.allow(keys::number(id))).await;
-    (7_000..7_500).for_each(|id| _ = months.charge(keys::number(id), 10));
+    (7_000..7_500).for_each(|id| months.charge(keys::number(id), 10));
     assert_eq!(reset(&months, 7_500, 10), 0);
 }
 
@@ -124,7 +124,7 @@ async fn flood_in_a_similar_scope_resets_no_customer() {
     for quota in [Quota::per_hour, month] {
         let limiter = lone().await;
         let [paid, free] = [("paid", 100_000), ("free", 10)].map(|(name, permits)| limiter.scope(name, quota(permits)));
-        (0..3_000).for_each(|id| _ = paid.charge(keys::number(id), 50_000));
+        (0..3_000).for_each(|id| paid.charge(keys::number(id), 50_000));
         flood(|id| assert!(free.allow(keys::number(id)))).await;
         assert_eq!(reset(&paid, 3_000, 40_000), 0, "{:?}", quota(1));
     }
@@ -141,7 +141,7 @@ async fn flood_resets_no_guesser_and_refuses_no_new_user() {
             let (logins, signups) = (limiter.scope("logins", quota), limiter.scope("signups", month(100)));
             logins.set_rules(rules.clone()).unwrap();
             let months = limiter.scope("months", month(1_000));
-            (0..customers).for_each(|id| _ = months.charge(keys::number(id), 500));
+            (0..customers).for_each(|id| months.charge(keys::number(id), 500));
             let passes = |id, attempts| (0..attempts).filter(|_| logins.allow(keys::number(id))).count() as u64;
             let used: Vec<_> = (0..400).map(|id| passes(id, 3 + id % 4)).collect();
             flood(|id| _ = if id * 37 % 100 < percent_logins { &logins } else { &signups }.allow(keys::number(id)))

@@ -63,6 +63,7 @@ impl Limiter {
     ///
     /// Panics outside a tokio runtime with I/O and timers, or if the system refuses to install the signal handlers.
     pub async fn run<E>(&self, grace: Duration, serve: impl AsyncFnOnce(Stop) -> Result<(), E>) -> Result<(), E> {
+        #[allow(clippy::expect_used, reason = "with a second type of error, `?` would not work for each service")]
         let mut signals = signals().expect("cannot install the signal handlers");
         let served = tokio::select! {
             biased;

@@ -36,6 +36,7 @@ impl<'a> Index<'a> {
             let rarest = pieces(pattern).min_by_key(|piece| (uses[piece], Reverse(piece.len())));
             groups.entry(rarest.unwrap_or_default()).or_default().push(position);
         }
+        #[allow(clippy::expect_used, reason = "the build fails only for billions of states")]
         let build = || {
             AhoCorasick::builder()
                 .kind(Some(AhoCorasickKind::NoncontiguousNFA))

@@ -131,7 +131,7 @@ pub async fn exact() -> ExactScope {
     // A key that moves refills late, by the delay of its last update. So wait until the new node has taken its keys.
     let [probe, _other] = [&first, &other].map(|node| node.scope("probe", Quota::per_day(1)).exact());
     for key in (0_u64..).take_while(|_| other.stats().published == 0) {
-        probe.check(key.to_le_bytes()).await.unwrap();
+        assert!(probe.check(key.to_le_bytes()).await.unwrap().allowed);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     ExactScope([first, other], Real::new())
