@@ -80,8 +80,8 @@ impl Leftovers {
             if !self.doubtful_tokens.is_empty() {
                 tracing::warn!(
                     entries = named(&self.doubtful_tokens),
-                    "bearer tokens in the settings have a space, a comma or a placeholder; their rules match only that \
-                     exact text; give each token an entry of its own"
+                    "bearer tokens in the settings have a space, a comma, a placeholder or a broken hash; their rules \
+                     match only that exact text; give each token an entry of its own"
                 );
             }
         });

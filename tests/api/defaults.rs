@@ -72,6 +72,32 @@ async fn request_that_poses_as_a_preflight_counts() {
     assert_eq!(handler.calls(), 10);
 }
 
+#[tokio::test]
+async fn poser_gets_no_more_than_a_guest() {
+    let limiter = Limiter::local(Quota::per_day(500));
+    let [all, guests] = [limiter.default_scope(), limiter.scope("guests", Quota::per_day(5))];
+    let users = Limit::new(limiter.scope("users", Quota::per_day(50)), by_user());
+    let limits = Limit::new(all, key::same()).and(users).or(Limit::new(guests, key::same()));
+    let (service, handler) = behind(&RateLimitLayer::limits(limits));
+    for _ in 0..20 {
+        send(&service, preflight(&[])).await;
+    }
+    assert_eq!(handler.calls(), 5);
+}
+
+#[tokio::test]
+async fn poser_pays_its_reservation_and_a_real_preflight_does_not() {
+    let limiter = Limiter::local(Quota::per_day(1_000));
+    let layer = RateLimitLayer::limits(Limit::new(limiter.clone(), by_user()).reserve(|_| 10));
+    let work = tower::service_fn(async |request: Request<Body>| {
+        request.extensions().get::<peerlimit::Reservation>().unwrap().settle(100).await;
+        Ok::<_, std::convert::Infallible>(http::Response::new(Body::default()))
+    });
+    send(&layer.layer(work), preflight(&[("x-user", "eve")])).await;
+    send(&layer.layer(CorsLayer::permissive().layer(work)), preflight(&[("x-user", "ann")])).await;
+    assert_eq!(["eve", "ann"].map(|user| limiter.peek(user).remaining), [900, 1_000]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn browser_gets_all_its_calls_although_each_has_a_preflight() {
     let (nodes, _processes) = cluster(&network()).await;
@@ -131,6 +157,29 @@ async fn rules_of_a_file_apply_to_bearer_tokens_and_to_text() {
         }
         assert_eq!([served, (0..5).filter(|_| limiter.allow(token)).count()], [quota; 2], "{token}");
     }
+}
+
+#[test]
+fn tokens_that_differ_only_as_text_keep_loading_and_a_broken_hash_is_logged() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let text = "quota = '1/d'\nblock = ['ann ', 'sha256:abc']\nexempt = ['ann']";
+    Limiter::local(Quota::per_day(1)).apply(&Config::from_toml(text).unwrap()).unwrap();
+    assert!(log.text().contains("a broken hash") && log.text().contains("block [2]"), "{}", log.text());
+}
+
+#[tokio::test]
+async fn early_lockout_bans_a_key_that_has_spent_permits_elsewhere() {
+    let limiter = Limiter::local(Quota::per_day(1_000));
+    let users = limiter.scope("users", Quota::per_day(5));
+    users.set_rules(Rules::new().lockout(MS(900_000))).unwrap();
+    assert!(users.allow("eve"));
+    let limits = Limit::new(users.exact(), by_user()).and(Limit::new(limiter.default_scope().exact(), key::same()));
+    let (service, handler) = behind(&RateLimitLayer::limits(limits));
+    for _ in 0..5 {
+        send(&service, request(&[("x-user", "eve")])).await;
+    }
+    assert_eq!((handler.calls(), users.ban_left("eve").is_some()), (4, true));
 }
 
 #[tokio::test(start_paused = true)]
