@@ -7,7 +7,8 @@
 //! Each type can also be imported from the crate's root, as in `use peerlimit::DynRateLimiter`.
 
 pub use crate::{
-    limiter::{Acquiring, Stop},
+    limiter::Acquiring,
+    node::Stop,
     rate_limiter::{Answer, Ask, DynRateLimiter, Op, Policy, Refill},
     reservation::Settling,
 };

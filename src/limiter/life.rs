@@ -8,7 +8,7 @@ use std::{
 use crate::{
     crdt::Version,
     gossip::CountsStatus,
-    node::{Node, Waiting, block_on, close},
+    node::{Node, Stop, Waiting, block_on, close, serve_until_signal},
     snapshot::LockEngine as _,
     table::BanChecks,
 };
@@ -53,6 +53,47 @@ impl Drop for StopGuard {
 }
 
 impl Limiter {
+    /// Runs your service: [waits for the counts](Self::wait_for_counts), calls `serve`, and [closes](Self::close) the
+    /// node. Create your scopes first, and open your port inside `serve`.
+    ///
+    /// `serve` gets a future that ends at SIGTERM or SIGINT, and on Windows at Ctrl-C, Ctrl-Break, a shutdown or the
+    /// closing of the console. The service then has `grace` to finish its requests. After that time, or at a second
+    /// signal, this method drops the service's future, and logs a warning. A signal during the wait for the counts ends
+    /// the call without `serve`. The node is closed in each case, also after an error.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// use tokio::net::TcpListener;
+    ///
+    /// # async fn main_(limiter: peerlimit::Limiter, app: axum::Router) -> std::io::Result<()> {
+    /// limiter.run(Duration::from_secs(5), async |stop| {
+    ///     let listener = TcpListener::bind("0.0.0.0:8080").await?;
+    ///     axum::serve(listener, app).with_graceful_shutdown(stop).await
+    /// }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// With tonic, pass `stop` to `serve_with_shutdown`, and with actix-web to `shutdown_signal`. Tasks that the service
+    /// has spawned keep running, and what they admit after the close is lost.
+    ///
+    /// These signals no longer end the process, even after the call, so return from `main` next. A program that handles
+    /// signals itself calls `wait_for_counts` and `close` instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `serve`.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside a tokio runtime with I/O and timers, or if the system refuses to install the signal handlers.
+    pub async fn run<E>(&self, grace: Duration, serve: impl AsyncFnOnce(Stop) -> Result<(), E>) -> Result<(), E> {
+        let served = serve_until_signal(self.wait_for_counts(), grace, serve).await;
+        self.close().await;
+        served
+    }
+
     /// Waits until this node has received the cluster's counts from a peer, or discovery has found no peers. Until
     /// then, the node does not know what its peers have admitted, so every key starts with a full bucket. A local
     /// limiter is ready immediately.

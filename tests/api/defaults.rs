@@ -75,7 +75,7 @@ async fn request_that_poses_as_a_preflight_counts() {
 #[tokio::test]
 async fn poser_gets_no_more_than_a_guest() {
     let limiter = Limiter::local(Quota::per_day(500));
-    let [all, guests] = [limiter.default_scope(), limiter.scope("guests", Quota::per_day(5))];
+    let [all, guests] = [limiter.default_scope().clone(), limiter.scope("guests", Quota::per_day(5))];
     let users = Limit::new(limiter.scope("users", Quota::per_day(50)), by_user());
     let limits = Limit::new(all, key::same()).and(users).or(Limit::new(guests, key::same()));
     let (service, handler) = behind(&RateLimitLayer::limits(limits));
