@@ -6,7 +6,7 @@ fn codes(limiter: &Limiter) -> Result<Exact, Box<dyn Error>> {
     const PAUSE: Duration = Duration::from_secs(15 * 60);
     let codes = limiter.scope("codes", Quota::per_sliding(5, PAUSE));
     codes.set_rules(Rules::new().lockout(PAUSE))?;
-    Ok(codes.exact().on_timeout(OnTimeout::Fail).timeout(Duration::from_millis(500))?)
+    Ok(codes.exact().on_timeout(OnTimeout::Fail))
 }
 
 /// Returns the status of the response.
