@@ -168,7 +168,10 @@ async fn open_calls_follow_the_sizing_rule() {
 fn series_follow_the_sizing_rule() {
     const CUSTOMERS: usize = 10_000;
     let folder = Folder::new();
-    let server = Server::start(&folder.write("a.yaml", customers(0..CUSTOMERS)), &["--hide-rule-values=false"]);
+    let server = Server::start(
+        &folder.write("a.yaml", customers(0..CUSTOMERS)),
+        &["--hide-rule-values=false", "--stop-increment=false"],
+    );
     // Parsing has left a higher peak.
     fs::write(format!("/proc/{}/clear_refs", server.id()), "5").unwrap();
     let before = peak_of(&server);
