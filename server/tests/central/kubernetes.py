@@ -120,6 +120,10 @@ class Namespace:
         lists = {kind: self.api.call("GET", self._path(kind) + query)["items"] for kind in KINDS}
         return {(kind, item["metadata"]["name"]): item for kind, items in lists.items() for item in items}
 
+    def delete(self, kind):
+        """Deletes the release's object of this kind."""
+        self.api.call("DELETE", f"{self._path(kind)}/{RELEASE}")
+
     def put(self, kind, name, files):
         """Creates or replaces a ConfigMap or a Secret."""
         body = {"metadata": {"name": name}, "stringData" if kind == "Secret" else "data": files}
