@@ -13,7 +13,7 @@ use crate::{
     table::BanChecks,
 };
 
-use super::{Limiter, Snapshots};
+use super::{Limiter, Shared, Snapshots};
 
 /// Stops a node, and saves its snapshot file, when the program drops its last handle.
 #[derive(Debug)]
@@ -52,6 +52,17 @@ impl Drop for StopGuard {
     }
 }
 
+/// Stops a limiter whose [`Limiter::run`] ends without `close`. A handle in a `static` or a task can outlive that call.
+struct Running<'a>(&'a Shared);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        // After `close`, both do nothing.
+        self.0.node.iter().for_each(Node::stop);
+        self.0.snapshots.finish();
+    }
+}
+
 impl Limiter {
     /// Runs your service: [waits for the counts](Self::wait_for_counts), calls `serve`, and [closes](Self::close) the
     /// node. Create your scopes first, and open your port inside `serve`.
@@ -59,7 +70,8 @@ impl Limiter {
     /// `serve` gets a future that ends at SIGTERM or SIGINT, and on Windows at Ctrl-C, Ctrl-Break, a shutdown or the
     /// closing of the console. The service then has `grace` to finish its requests. After that time, or at a second
     /// signal, this method drops the service's future, and logs a warning. A signal during the wait for the counts ends
-    /// the call without `serve`. The node is closed in each case, also after an error.
+    /// the call without `serve`. The node is closed in each case, also after an error. After a panic, or if you drop this
+    /// future, the node stops as it does [when its last handle is dropped](Self::close#what-a-stop-can-lose).
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -76,7 +88,8 @@ impl Limiter {
     /// ```
     ///
     /// With tonic, pass `stop` to `serve_with_shutdown`, and with actix-web to `shutdown_signal`. Tasks that the service
-    /// has spawned keep running, and what they admit after the close is lost.
+    /// has spawned, such as axum's handlers, outlast the grace period. What they admit after the close is lost, and
+    /// their open reservations cost the estimate. A closure that ends in `Ok(())` must name its error: `Ok::<_, E>(())`.
     ///
     /// These signals no longer end the process, even after the call, so return from `main` next. A program that handles
     /// signals itself calls `wait_for_counts` and `close` instead.
@@ -89,6 +102,13 @@ impl Limiter {
     ///
     /// Panics outside a tokio runtime with I/O and timers, or if the system refuses to install the signal handlers.
     pub async fn run<E>(&self, grace: Duration, serve: impl AsyncFnOnce(Stop) -> Result<(), E>) -> Result<(), E> {
+        if self.shared.node.as_ref().is_some_and(Node::is_closed) {
+            tracing::warn!(
+                remedy = "start a new limiter for each call of run",
+                "the node is closed already; limiting locally"
+            );
+        }
+        let _running = Running(&self.shared);
         let served = serve_until_signal(self.wait_for_counts(), grace, serve).await;
         self.close().await;
         served

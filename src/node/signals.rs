@@ -8,9 +8,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{sync::oneshot, task::coop::unconstrained, time::timeout};
 
-/// A future that ends when the process is asked to stop. [`Limiter::run`](crate::Limiter::run) passes it to your service.
+use super::tasks::log;
+
+/// A future that ends when the process is asked to stop, and then stays ready. [`Limiter::run`](crate::Limiter::run)
+/// passes it to your service.
 #[derive(Debug)]
 #[must_use = "a service that ignores this future is cut off at the end of its grace period"]
 pub struct Stop(oneshot::Receiver<()>);
@@ -19,6 +22,9 @@ impl Future for Stop {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if self.0.is_terminated() {
+            return Poll::Ready(());
+        }
         // The sender is only ever dropped.
         Pin::new(&mut self.0).poll(context).map(drop)
     }
@@ -35,7 +41,7 @@ pub(crate) async fn serve_until_signal<E>(
     tokio::select! {
         biased;
         () = poll_fn(&mut signals) => {
-            tracing::info!("asked to stop while waiting for the counts; closing");
+            log!(info, "asked to stop while waiting for the counts; closing");
             return Ok(());
         }
         _ = counts => {}
@@ -43,15 +49,16 @@ pub(crate) async fn serve_until_signal<E>(
     let (running, stop) = oneshot::channel();
     let deadline = async {
         poll_fn(&mut signals).await;
-        tracing::info!(?grace, "asked to stop; finishing the open requests");
+        log!(info, ?grace, "asked to stop; finishing the open requests");
         drop(running);
         timeout(grace, poll_fn(&mut signals)).await.map_or("the end of the grace period", |()| "a second signal")
     };
     tokio::select! {
         biased;
         served = serve(Stop(stop)) => served,
-        cause = deadline => {
-            tracing::warn!(cause, ?grace, "requests are still open; stopping anyway");
+        // A busy service uses up the task's budget in each poll.
+        cause = unconstrained(deadline) => {
+            log!(warn, cause, ?grace, "requests are still open; stopping anyway");
             Ok(())
         }
     }

@@ -23,6 +23,7 @@ mod logs;
 mod metrics;
 mod panics;
 mod rules;
+mod run;
 mod shutdown;
 mod unawaited;
 mod without_tokio;
