@@ -5,7 +5,7 @@ use peerlimit::{Decision, Op, Reason};
 use super::{Check, Counted, Counting};
 
 /// Decides on a check, and counts it whatever other limits decide.
-pub(super) async fn count_alone(check: &Check<'_>) -> Counted {
+pub(super) async fn count_alone(check: &Check<'_>, counting: Counting) -> Counted {
     if check.is_refund {
         return Box::pin(refund(check)).await;
     }
@@ -15,7 +15,11 @@ pub(super) async fn count_alone(check: &Check<'_>) -> Counted {
         return Counted { decision: check.call(Op::Peek, 1).await, permits: 0 };
     }
     let decision = check.call(Op::Decide { keep: 0 }, check.cost).await;
-    if decision.allowed { Counted { decision, permits: check.cost } } else { count_refusal(check, decision).await }
+    match counting {
+        _ if decision.allowed => Counted { decision, permits: check.cost },
+        Counting::Admitted => Counted { decision, permits: 0 },
+        Counting::Every | Counting::AdmittedOrOver => count_refusal(check, decision).await,
+    }
 }
 
 /// Charges a cost that did not fit: all of it if the rule allows debt, and else the permits that are left.
