@@ -53,6 +53,7 @@ fn start(file: &Path, seed: Option<&Limiter>) -> Limiter {
     let mut builder = Limiter::builder(QUOTA)
         .bind(([127, 0, 0, 1], 0).into())
         .secret(Secrets::new([[7; 32]]).expect("a valid secret"))
+        .digest_secret([8; 32])
         .snapshot_file(file)
         .snapshot_interval(Duration::from_secs(3_600));
     if let Some(addr) = seed.and_then(Limiter::local_addr) {
