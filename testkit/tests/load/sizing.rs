@@ -135,6 +135,7 @@ fn ran_as_node() -> bool {
         .bind(own_address())
         .max_memory(memory)
         .secret(Secrets::parse(&"5a".repeat(32)).unwrap())
+        .digest_secret("5a".repeat(32))
         .summing(Summing::Always)
         .on_partition(PartitionPolicy::Conservative)
         .snapshot_file(env::var_os(SNAPSHOT).unwrap());
