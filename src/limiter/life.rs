@@ -71,7 +71,7 @@ impl Limiter {
     /// closing of the console. The service then has `grace` to finish its requests. After that time, or at a second
     /// signal, this method drops the service's future, and logs a warning. A signal during the wait for the counts ends
     /// the call without `serve`. The node is closed in each case, also after an error. After a panic, or if you drop this
-    /// future, the node stops as it does [when its last handle is dropped](Self::close#what-a-stop-can-lose).
+    /// future, the node stops as it does [when its last handle is dropped](Self::close).
     ///
     /// ```no_run
     /// use std::time::Duration;
