@@ -93,6 +93,26 @@ impl Service {
         (0..self.nodes.len()).map(|at| self.limit("api", at, plan).scope().usage(key).used).collect()
     }
 
+    /// Drops a fifth of the datagrams, but at most seven requests and answers within a timeout.
+    ///
+    /// An exact request is sent eight times. Chance alone would take all eight round trips from one call in 3,500, and
+    /// that call would rightly time out.
+    fn lose_datagrams_but_no_call(&self) {
+        self.network.set_loss(0.2);
+        let mut losses: Vec<Instant> = Vec::new();
+        self.network.intercept(move |datagram| {
+            let is_of_call = [Tag::Requests as u8, Tag::Answers as u8].contains(&datagram.payload[HEADER_LEN - 1]);
+            if is_of_call && datagram.delay.is_none() {
+                losses.retain(|loss| loss.elapsed() <= TIMEOUT);
+                if losses.len() < 7 {
+                    losses.push(Instant::now());
+                } else {
+                    datagram.delay = Some(Duration::from_millis(1));
+                }
+            }
+        });
+    }
+
     /// Spends the key's day, and waits until all nodes know that.
     async fn spend(&self, scope: &str, key: &str) {
         assert!(self.limit(scope, 0, DAILY).check_n(key, 1_000).await.unwrap().allowed);
@@ -167,7 +187,9 @@ fn upgrade_relieves_a_spent_customer_as_in_one_process() {
                 24 => Service::cluster::<10>(seed, mode, naming).await,
                 _ => Service::cluster::<3>(seed, mode, naming).await,
             };
-            service.network.set_loss(if seed / 12 % 2 == 1 { 0.2 } else { 0.0 });
+            if seed / 12 % 2 == 1 {
+                service.lose_datagrams_but_no_call();
+            }
             let seen = service.upgrade_all().await;
             println!("seed {seed}, {mode:?}, {naming:?}: {seen:?} for {right:?}");
             for ((customer, seen), right) in Customer::ALL.iter().zip(seen).zip(right) {
