@@ -94,6 +94,10 @@ fn judge_accepts_rare_exceptions() {
             Setup::extreme(2_200_919).drawing_streams(),
             "an admission reaches a node after a gap, but its refund does not",
         ),
+        (
+            Setup::ordinary(489).drawing_streams().drawing_neighbours(),
+            "all nodes return with the files that they saved before their first join",
+        ),
         (Setup::with_long_outage(2_200_410), "a later refund brings the admissions whose refunds an outage has lost"),
         (Setup::with_long_outage(2_200_984), "a refund does not fit into a bucket that a partial merge has emptied"),
     ];

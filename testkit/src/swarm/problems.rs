@@ -108,7 +108,8 @@ impl World<'_> {
             });
             problems.extend(engine.problems(now.saturating_add(UNLISTED_FOR)));
             let counts = engine.counts_status();
-            if !problems.is_empty() || counts != CountsStatus::Complete {
+            let are_lost = counts == CountsStatus::Waived && self.restarts.has_only_early_files;
+            if !problems.is_empty() || !(counts == CountsStatus::Complete || are_lost) {
                 self.fail_in_any_run(
                     None,
                     format!("after the recovery, node {node} has the counts {counts:?}, and {problems:?}"),
