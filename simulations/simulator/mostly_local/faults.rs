@@ -1,6 +1,6 @@
 //! Silent members, deploys and packet loss: what they add to a burst, and what the nodes report.
 
-use peerlimit::{Preset, ProblemKind};
+use peerlimit::{Preset, ProblemKind, gossip::owner_among};
 use peerlimit_testkit::sim::{network::Cut, play_some_or_all};
 
 use super::*;
@@ -181,7 +181,19 @@ fn only_bursts_in_the_moment_of_a_join_get_more() {
         cluster.run_for(secs(1));
         let wrong: Vec<_> = KEYS[..25].iter().map(|key| admitted(&cluster, key)).filter(|got| *got != 100).collect();
         println!("| a join {} ms before the burst | {exact} | {local} | other bursts: {wrong:?} |", seed % 20);
-        assert!(wrong.len() <= 2 && wrong.iter().all(|got| (100..180).contains(got)), "{wrong:?}");
+        let runs = Vec::from_iter((0..=NODES).map(|node| cluster.engine(node).identity().run));
+        for (millisecond, key) in KEYS[..25].iter().enumerate() {
+            let has_moved = owner_among(runs.clone(), cluster.exact_digest(key)) == Some(runs[NODES]);
+            let most = match millisecond {
+                // Only some nodes know the new member.
+                1 => 104,
+                // Only some nodes know that the new member is ready.
+                5..=10 if has_moved => 174,
+                _ => 100,
+            };
+            let got = admitted(&cluster, key);
+            assert!((100..=most).contains(&got), "the burst after {millisecond} ms gets {got}, moved: {has_moved}");
+        }
     });
 }
 
