@@ -124,8 +124,8 @@ fn service(limiter: &Limiter, proxies: &[String], metrics: PrometheusHandle) -> 
     let once_a_day = RateLimitLayer::limits(by_user).headers(HEADERS).keep_body();
 
     // The sixth download in 15 minutes bans its address from the catalogue for 15 minutes.
-    let downloads = limiter.scope("downloads", Quota::per_sliding(5, Duration::from_secs(15 * 60)));
-    downloads.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60)))?;
+    let downloads = limiter.scope("downloads", Quota::per_sliding(5, Duration::from_mins(15)));
+    downloads.set_rules(Rules::new().lockout(Duration::from_mins(15)))?;
     let lockout = RateLimitLayer::new(downloads, by_client).headers(HEADERS).keep_body();
 
     Ok(Router::new()

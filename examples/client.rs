@@ -25,7 +25,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// A fifth below the API's limit, and evenly spaced, because the network delays some calls more than others.
 const QUOTA: Quota = Quota::per_second(4).burst(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {

@@ -63,7 +63,7 @@ const ESTIMATE: u64 = 500;
 /// How long a request waits for the owner of its key, or for Redis.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest `Retry-After` of a spent quota. A settlement or an upgrade can free tokens before the month ends.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const LONGEST_WAIT: Duration = Duration::from_mins(1);
 
 #[derive(Parser)]
 struct Settings {

@@ -19,5 +19,5 @@ jobs:
       - uses: actions/checkout@v7
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          rust-version: 1.95.0
+          rust-version: 1.100.1
           command: check advisories

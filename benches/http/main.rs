@@ -1,7 +1,7 @@
 //! Measures how much time the middleware adds to an empty service. Also compares the middleware with `tower_governor`
 //! on an axum route.
 //!
-//! Run `cargo bench -p peerlimit-benches --features tower --bench http`. `benches/src/lib.rs` describes the options.
+//! Run `cargo bench -p peerlimit-benches --features layer --bench http`. `benches/src/lib.rs` describes the options.
 //! Requests use no sockets, because sockets would take much longer than the middleware. The
 //! time to create requests is not included.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]

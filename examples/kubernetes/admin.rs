@@ -15,7 +15,7 @@ use peerlimit::{CountsStatus, Limiter};
 use tokio::time::interval;
 
 /// Gauges expire after this long without an update. Otherwise, departed peers would stay in the metrics forever.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE: Duration = Duration::from_mins(1);
 /// How often the recorder aggregates the samples of histograms. Without this, the samples would accumulate until the
 /// next scrape.
 const UPKEEP: Duration = Duration::from_secs(5);

@@ -86,7 +86,7 @@ pub(crate) mod atomic {
             self.pass_gate().fetch_max(value, order)
         }
 
-        pub(crate) fn fetch_update(
+        pub(crate) fn try_update(
             &self,
             success: Ordering,
             failure: Ordering,

@@ -21,7 +21,7 @@ use crate::{decide::Decider, envoy, forward_auth, json, listener::Listener};
 const MAX_FIELDS: usize = 1_024;
 /// How long a connection may wait for the whole head of its next request. Proxies close idle connections sooner, so
 /// they never send a request just as the server closes.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
+const HEAD_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long a response may wait for a client that does not read. Hyper has no such limit.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 

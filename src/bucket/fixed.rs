@@ -56,7 +56,7 @@ impl Quota {
     /// use peerlimit::Quota;
     /// use std::time::Duration;
     ///
-    /// const API: Quota = Quota::per_fixed(100, Duration::from_secs(15 * 60));
+    /// const API: Quota = Quota::per_fixed(100, Duration::from_mins(15));
     /// assert_eq!("100 per fixed 15m".parse(), Ok(API));
     /// ```
     ///

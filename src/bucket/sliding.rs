@@ -82,7 +82,7 @@ impl Quota {
     /// use peerlimit::Quota;
     /// use std::time::Duration;
     ///
-    /// const SEARCH: Quota = Quota::per_sliding(100, Duration::from_secs(15 * 60));
+    /// const SEARCH: Quota = Quota::per_sliding(100, Duration::from_mins(15));
     /// assert_eq!("100 per sliding 15m".parse(), Ok(SEARCH));
     /// ```
     ///

@@ -17,8 +17,8 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     // `humantime` would read "1 30m" as 130 minutes. Only groups of three digits belong to one number.
     let digits = |word: &str| word.bytes().take_while(u8::is_ascii_digit).count();
     let lacks_unit =
-        |pair: &[&str]| pair[0].ends_with(|char: char| char.is_ascii_digit()) && !matches!(digits(pair[1]), 0 | 3);
-    let parsed = match words.windows(2).any(lacks_unit) {
+        |[word, next]: &[&str; 2]| word.ends_with(|char: char| char.is_ascii_digit()) && !matches!(digits(next), 0 | 3);
+    let parsed = match words.array_windows().any(lacks_unit) {
         true => Err("a number has no unit".to_owned()),
         false => humantime::parse_duration(&words.join(" ").to_lowercase()).map_err(|error| error.to_string()),
     };

@@ -229,7 +229,7 @@ pub struct KeyRecord {
     /// know the scope, or if this record is about refunds.
     pub missing: Option<Missing>,
     /// The cells.
-    pub cells: SmallVec<[RunCell; 2]>,
+    pub cells: SmallVec<RunCell, 2>,
 }
 
 impl KeyRecord {

@@ -249,9 +249,9 @@ impl DigestKey {
     }
 
     fn derive(self, purpose: &[u8], name: &str) -> Digest {
-        let mut text = SmallVec::<[u8; 96]>::from_slice(purpose);
+        let mut text = SmallVec::<u8, 96>::from(purpose);
         text.push(0);
-        text.extend_from_slice(name.as_bytes());
+        text.extend(name.as_bytes());
         self.digest(&text)
     }
 }
@@ -276,8 +276,8 @@ impl KeyHasher {
     /// Expands `key` into an XXH3 secret by hashing a little-endian counter (0, 1, 2, ...) with SipHash-1-3-128.
     fn new(key: DigestKey) -> Self {
         let mut secret = [0; SECRET_LEN];
-        for (number, part) in secret.chunks_exact_mut(Digest::LEN).enumerate() {
-            part.copy_from_slice(&key.digest(&(number as u64).to_le_bytes()).to_bytes());
+        for (number, part) in secret.as_chunks_mut().0.iter_mut().enumerate() {
+            *part = key.digest(&(number as u64).to_le_bytes()).to_bytes();
         }
         Self(secret)
     }

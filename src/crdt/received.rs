@@ -12,7 +12,7 @@ pub(super) struct Received {
     upto: Version,
     /// Up to `MAX_AHEAD` unsorted ranges `(from, to]` that arrived out of order. Dropping one is safe, because
     /// anti-entropy resends its cells.
-    ahead: SmallVec<[(Version, Version); 2]>,
+    ahead: SmallVec<(Version, Version), 2>,
 }
 
 impl Received {

@@ -43,7 +43,7 @@ pub(crate) fn without_port(text: &str) -> Option<&str> {
 
 /// Parses an address without a port. It may have brackets, and an IPv6 address may have a zone, as in `fe80::1%eth0`.
 pub(crate) fn host(text: &str) -> Option<IpAddr> {
-    let text = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let text = text.strip_circumfix('[', ']').unwrap_or(text);
     match text.split_once('%') {
         Some((addr, _zone)) => addr.parse().ok().map(IpAddr::V6),
         None => text.parse().ok(),

@@ -165,7 +165,7 @@ fn begin<'a>(checks: impl ExactSizeIterator<Item = Check<'a>> + Clone) -> Progre
         return Progress::Decided(decision);
     }
     warn_of_conflicting_quotas(checks.clone().map(|check| (&check.limit.scope as &dyn ScopeHandle, check.key)));
-    let mut passed = SmallVec::<[Answer; FEW]>::new();
+    let mut passed = SmallVec::<Answer, FEW>::new();
     for check in checks.clone() {
         match check.ask_now() {
             Some(admission) if admission.allowed => passed.push(check.answer(admission)),
@@ -196,15 +196,15 @@ fn decide_together<'a>(checks: impl ExactSizeIterator<Item = Check<'a>> + Clone)
 
 /// A request that waits for a limit or for refunds.
 struct InOrder<'a> {
-    checks: SmallVec<[Check<'a>; FEW]>,
+    checks: SmallVec<Check<'a>, FEW>,
     /// For each check, its admission so far.
-    passed: SmallVec<[Option<Admitted>; FEW]>,
+    passed: SmallVec<Option<Admitted>, FEW>,
 }
 
 impl<'a> InOrder<'a> {
     /// Continues a request that has `passed` its first limits. The next limit has a `refusal`, or no immediate answer.
     #[cold]
-    fn resume(checks: SmallVec<[Check<'a>; FEW]>, passed: &[Answer], refusal: Option<Decision>) -> Progress<'a> {
+    fn resume(checks: SmallVec<Check<'a>, FEW>, passed: &[Answer], refusal: Option<Decision>) -> Progress<'a> {
         let next = passed.len();
         let admitted = |(at, check): (usize, &Check<'_>)| Some(Admitted::new(check.limit, passed.get(at)?.decision));
         let mut request = Self { passed: checks.iter().enumerate().map(admitted).collect(), checks };
@@ -243,7 +243,7 @@ impl<'a> InOrder<'a> {
             self.passed[at] = Some(Admitted::new(check.limit, decision));
         }
         self.checks.iter().for_each(Check::confirm);
-        let answers: SmallVec<[_; FEW]> =
+        let answers: SmallVec<_, FEW> =
             self.admissions().map(|(check, admitted)| check.answer(admitted.admission)).collect();
         Ok(overall(&answers).unwrap_or(UNLIMITED))
     }

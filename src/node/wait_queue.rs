@@ -24,7 +24,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use crate::{bucket::Timestamp, crdt::Digest};
@@ -42,7 +42,7 @@ const CALLS_PER_LAPSE: usize = 8;
 const LOOK_GAP_PER_RANK: Duration = Duration::from_millis(50);
 
 /// One number of permits for each limit of a caller.
-pub(crate) type Costs = SmallVec<[u64; 2]>;
+pub(crate) type Costs = SmallVec<u64, 2>;
 
 /// Queues of callers, in order of arrival. A key takes memory only while callers wait for it.
 ///
@@ -100,7 +100,7 @@ struct Locked<'q> {
     woken: &'q mut Woken,
 }
 
-type Woken = SmallVec<[Arc<Notify>; 2]>;
+type Woken = SmallVec<Arc<Notify>, 2>;
 
 impl WaitQueues {
     /// Returns whether any caller is in the queue of a key.
@@ -202,7 +202,7 @@ impl Ticket<'_> {
         queues.insert(self.home, self.number, place(self.costs.clone()));
         for (key, cost) in self.parts.iter().zip(&self.costs) {
             if self.blocked.contains(key) {
-                queues.insert(*key, self.number, place(smallvec![*cost]));
+                queues.insert(*key, self.number, place(SmallVec::inline([*cost])));
             } else {
                 queues.remove(*key, self.number);
             }
@@ -303,8 +303,8 @@ mod tests {
     fn queue_is_removed_when_its_last_caller_leaves() {
         let queues = WaitQueues::default();
         let clock = ManualClock::new().into();
-        let mut first = queues.ticket(&clock, &[KEY], smallvec![3]);
-        let mut second = queues.ticket(&clock, &[Digest::from_words(3, 4), KEY], smallvec![1, 2]);
+        let mut first = queues.ticket(&clock, &[KEY], SmallVec::inline([3]));
+        let mut second = queues.ticket(&clock, &[Digest::from_words(3, 4), KEY], SmallVec::inline([1, 2]));
         assert!(first.follow(None).is_none());
         assert!(second.follow(None).is_some(), "the second caller did not wait for the first");
         assert_eq!(second.queued_permits()[..], [1, 5]);
@@ -319,7 +319,7 @@ mod tests {
         let queues = WaitQueues::default();
         let time = ManualClock::new();
         let clock = time.clone().into();
-        let mut callers: Vec<_> = (0..20).map(|_| queues.ticket(&clock, &[KEY], smallvec![1])).collect();
+        let mut callers: Vec<_> = (0..20).map(|_| queues.ticket(&clock, &[KEY], SmallVec::inline([1]))).collect();
         for (rank, caller) in callers.iter_mut().enumerate() {
             assert_eq!(caller.follow(None).is_none(), rank == 0);
             time.advance(2 * GRACE);

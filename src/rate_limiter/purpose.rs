@@ -4,7 +4,7 @@
 //! to send their calls later. Both kinds arrive through the same methods of [`RateLimiter`](super::RateLimiter), which
 //! users' wrappers forward. So the thread holds the purpose while the future of a call is created.
 
-use std::cell::Cell;
+use std::{cell::Cell, mem::DropGuard};
 
 use crate::bucket::Basis;
 
@@ -31,14 +31,6 @@ impl Purpose {
 
     /// Makes this the current purpose, until the guard is dropped.
     pub(crate) fn enter(self) -> impl Drop {
-        struct Restore(Purpose);
-
-        impl Drop for Restore {
-            fn drop(&mut self) {
-                CURRENT.set(self.0);
-            }
-        }
-
-        Restore(CURRENT.replace(self))
+        DropGuard::new(CURRENT.replace(self), |former| CURRENT.set(former))
     }
 }

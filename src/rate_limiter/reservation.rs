@@ -1,6 +1,12 @@
 //! Builds a [`Reservation`], which lets the caller correct the cost of a request afterwards.
 
-use std::{future::poll_fn, mem, pin::Pin, task::Poll, time::Duration};
+use std::{
+    future::poll_fn,
+    mem::{self, DropGuard},
+    pin::Pin,
+    task::Poll,
+    time::Duration,
+};
 
 use crate::{bucket::Decision, reservation::Reservation};
 
@@ -121,20 +127,12 @@ pub(crate) async fn refund<L: RateLimiter + Send + Sync + 'static>(consumed: Vec
 /// the thread on which a task would run.
 // Test: `disconnect_at_any_step_of_a_refusal_refunds_each_limit_once`.
 pub(crate) async fn finish_if_dropped<T: 'static>(call: Pin<Box<dyn Future<Output = T> + Send>>) -> T {
-    struct Guard<T: 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
-
-    impl<T> Drop for Guard<T> {
-        fn drop(&mut self) {
-            if let Some(call) = self.0.take() {
-                let rest: Answers = Box::pin(async { drop(call.await) });
-                drop(Reservation::new(|_| Some(Box::new(|| rest))).settle(0));
-            }
-        }
-    }
-
-    let mut guard = Guard(None);
-    let answer = guard.0.insert(call).await;
-    guard.0 = None;
+    let mut call = DropGuard::new(call, |call| {
+        let rest: Answers = Box::pin(async { drop(call.await) });
+        drop(Reservation::new(|_| Some(Box::new(|| rest))).settle(0));
+    });
+    let answer = call.as_mut().await;
+    drop(DropGuard::dismiss(call));
     answer
 }
 

@@ -87,7 +87,7 @@ impl SharedBuckets {
             (end > second).then_some(u64::from(end) << 32 | u64::from(count))
         };
         // `Err` means that the window has ended.
-        self.buckets_of(hash, kind).for_each(|bucket| _ = bucket.fetch_update(Relaxed, Relaxed, raised));
+        self.buckets_of(hash, kind).for_each(|bucket| _ = bucket.try_update(Relaxed, Relaxed, raised));
     }
 
     /// Returns the key's bucket in each row. The hash is remixed first, because keys that overflow from the same group

@@ -159,7 +159,7 @@ impl<'t> Search<'t> {
 
     pub(super) fn best_in(&mut self, chain: &Chain<'_>) -> Option<Victim> {
         // The rank of a candidate depends on the other candidates.
-        let victims: SmallVec<[Victim; 8]> = chain.seats().filter_map(|seat| self.assess(&seat)).collect();
+        let victims: SmallVec<Victim, 8> = chain.seats().filter_map(|seat| self.assess(&seat)).collect();
         victims.into_iter().min_by_key(|victim| self.rank(victim))
     }
 

@@ -53,8 +53,7 @@ fn cluster_with_a_secret_sends_nothing_in_the_clear() {
 fn replayed_datagrams_change_nothing() {
     let mut net = busy();
     let (now, recorded) = (net.now, net.datagrams.clone());
-    for index in 0..2 {
-        let node = &mut net.nodes[index];
+    for node in &mut net.nodes[..2] {
         let _before = node.outputs();
         let levels: Vec<u64> = (0..5).map(|key| node.remaining(now, key)).collect();
         let before = node.engine.stats();
@@ -75,8 +74,7 @@ fn replayed_datagrams_change_nothing() {
 fn replayed_streams_are_rejected_at_their_first_frame() {
     let mut net = busy();
     let (now, recorded) = (net.now, net.frames.clone());
-    for index in 0..2 {
-        let node = &mut net.nodes[index];
+    for node in &mut net.nodes[..2] {
         let before = node.engine.stats();
         let _before = node.outputs();
         for (_, frame) in &recorded {

@@ -13,7 +13,7 @@ pub(super) struct Holds(Mutex<FastMap<Key, usize>>);
 impl Holds {
     /// Records that a request holds permits of this key, until the guard is dropped.
     pub(super) fn note<'a>(&'a self, key: &'a [u8]) -> Hold<'a> {
-        *self.0.lock().entry(Key::from_slice(key)).or_default() += 1;
+        *self.0.lock().entry(Key::from(key)).or_default() += 1;
         Hold { holds: self, key }
     }
 

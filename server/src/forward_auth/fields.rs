@@ -25,7 +25,7 @@ pub(super) struct Fields {
 impl Fields {
     /// Writes `RateLimit` and `RateLimit-Policy`, and `Retry-After` if a refused request can pass later.
     pub(super) fn write(&self, verdict: &Verdict, headers: &mut HeaderMap) {
-        let limits: SmallVec<[_; 2]> = verdict.statuses.iter().filter_map(|status| self.limit(status)).collect();
+        let limits: SmallVec<_, 2> = verdict.statuses.iter().filter_map(|status| self.limit(status)).collect();
         HeaderStyle::Draft10.write(headers, &limits);
         if limits.len() > 1 {
             join_lines(headers, "ratelimit");

@@ -74,7 +74,7 @@ pub(super) fn matches(pattern: &[u8], value: &[u8]) -> bool {
     let mut parts = pattern.split(|byte| *byte == b'*');
     let prefix = parts.next().unwrap_or_default();
     let suffix = parts.next_back().unwrap_or_default();
-    let middle = value.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix));
+    let middle = value.strip_circumfix(prefix, suffix);
     // The first occurrence of each part leaves the most room for the others, so one pass is enough.
     middle.and_then(|middle| parts.try_fold(middle, after)).is_some()
 }

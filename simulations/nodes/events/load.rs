@@ -141,9 +141,7 @@ pub fn bills<S: Service>(case: Case, event: Event, seed: u64) -> Bills {
                 bills.refused += 1;
             }
         }
-        while open.front().is_some_and(|(due, ..)| *due <= at)
-            && let Some((_, node, key)) = open.pop_front()
-        {
+        while let Some((_, node, key)) = open.pop_front_if(|(due, ..)| *due <= at) {
             if service.is_paused(node) {
                 open.push_back((at + 300, node, key));
             } else if service.running().contains(&node) {

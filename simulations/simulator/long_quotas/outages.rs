@@ -56,9 +56,7 @@ impl Load {
                 self.used[key] += 1;
                 self.open.push_back((self.cluster.now + secs(2), node, key));
             }
-            while self.open.front().is_some_and(|(due, ..)| *due <= self.cluster.now)
-                && let Some((_, node, key)) = self.open.pop_front()
-            {
+            while let Some((_, node, key)) = self.open.pop_front_if(|(due, ..)| *due <= self.cluster.now) {
                 if self.cluster.is_frozen(node) {
                     self.open.push_back((self.cluster.now + secs(2), node, key));
                 } else {

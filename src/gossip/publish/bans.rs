@@ -42,8 +42,7 @@ impl Publisher<'_> {
     }
 
     pub(super) fn push_bans(&mut self, now: Timestamp) {
-        while self.state.bans.repetitions.front().is_some_and(|(due, _)| *due <= now) {
-            let Some((_, frames)) = self.state.bans.repetitions.pop_front() else { break };
+        while let Some((_, frames)) = self.state.bans.repetitions.pop_front_if(|(due, _)| *due <= now) {
             self.core.send_to_peers(&frames);
         }
         if now < self.state.bans.next_round || !self.core.replica.table.bans().has_unpublished() {

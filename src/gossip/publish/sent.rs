@@ -30,7 +30,7 @@ struct Sent {
     tag: Tag,
     body: Vec<u8>,
     /// The recalls whose answers have named an update of this frame.
-    recalls: SmallVec<[u64; 2]>,
+    recalls: SmallVec<u64, 2>,
 }
 
 impl SentFrames {

@@ -276,7 +276,7 @@ pub(super) fn without_comment(line: &str) -> &str {
 /// Reads a secret in hexadecimal or base64 (RFC 4648). The length of the text shows which of the two forms it has.
 pub(super) fn parse(text: &str, line: usize) -> Result<Secret, SecretError> {
     // The base64 form of 32 bytes has 43 characters and one `=`, which may be left out.
-    let unpadded = text.strip_suffix('=').unwrap_or(text);
+    let unpadded = text.trim_suffix('=');
     let (encoding, length) = match (text.chars().count(), unpadded.chars().count()) {
         (length @ 64, _) => (&HEXLOWER_PERMISSIVE, length),
         (_, length @ 43) => (&BASE64_NOPAD, length),

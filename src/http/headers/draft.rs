@@ -1,6 +1,6 @@
 //! Writes the structured fields of draft-ietf-httpapi-ratelimit-headers.
 
-use std::{cell::RefCell, ptr, time::Duration};
+use std::{cell::RefCell, fmt::NumBuffer, ptr, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -162,7 +162,7 @@ fn member(name: &mut String, parameters: &[(&str, u64)]) -> HeaderValue {
     let length = name.len();
     for (parameter, value) in parameters {
         name.push_str(parameter);
-        name.push_str(itoa::Buffer::new().format(*value.min(&MAX_INTEGER)));
+        name.push_str(MAX_INTEGER.min(*value).format_into(&mut NumBuffer::new()));
     }
     // The text contains only visible ASCII characters, so this conversion never fails.
     let member = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static(""));

@@ -2,7 +2,7 @@
 
 mod draft;
 
-use std::{borrow::Cow, cell::RefCell, cmp::Reverse, time::Duration};
+use std::{borrow::Cow, cell::RefCell, cmp::Reverse, fmt::NumBuffer, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -309,7 +309,7 @@ pub(super) fn whole_seconds(time: Duration) -> u64 {
 #[inline(always)]
 fn decimal(number: u64) -> HeaderValue {
     // A header value can contain digits, so this conversion never fails.
-    HeaderValue::from_str(itoa::Buffer::new().format(number)).unwrap_or(HeaderValue::from_static("0"))
+    HeaderValue::from_str(number.format_into(&mut NumBuffer::new())).unwrap_or(HeaderValue::from_static("0"))
 }
 
 #[cfg(test)]

@@ -119,5 +119,5 @@ fn forwarded_for(element: &[u8]) -> Option<IpAddr> {
         return None;
     }
     // Escape sequences are not decoded, because addresses contain none.
-    node(value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value))
+    node(value.strip_circumfix(b"\"", b"\"").unwrap_or(value))
 }

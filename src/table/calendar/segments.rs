@@ -12,7 +12,7 @@ use super::{Calendar, Offset};
 pub(in crate::table) struct Counting {
     period: u32,
     /// The numbers of the segments that count by each clock. The first clock is this node's.
-    by_clock: SmallVec<[(Range<u64>, Offset); 2]>,
+    by_clock: SmallVec<(Range<u64>, Offset), 2>,
 }
 
 impl Calendar {

@@ -52,7 +52,7 @@ pub(in crate::table) struct Slide<'a> {
     now: Timestamp,
     counting: Counting,
     /// The number and the permits of each segment that has any.
-    used: SmallVec<[(u64, u64); 12]>,
+    used: SmallVec<(u64, u64), 12>,
     sum: u64,
     /// The permits outside of `chosen`.
     others: u64,
@@ -168,12 +168,12 @@ impl Table {
         if sliding().next().is_none() {
             return self.decide_all(requests, clock);
         }
-        let mut locks: SmallVec<[_; 4]> = sliding().map(|request| SlidingLocks::index_of(request.digest)).collect();
+        let mut locks: SmallVec<_, 4> = sliding().map(|request| SlidingLocks::index_of(request.digest)).collect();
         locks.sort_unstable();
-        let _locks: SmallVec<[_; 4]> = locks.into_iter().map(|index| self.sliding_locks.lock(index)).collect();
+        let _locks: SmallVec<_, 4> = locks.into_iter().map(|index| self.sliding_locks.lock(index)).collect();
         let now = clock.now();
-        let mut narrowed = SmallVec::<[_; 4]>::from_slice(requests);
-        let mut slides = SmallVec::<[_; 2]>::new();
+        let mut narrowed = SmallVec::<_, 4>::from(requests);
+        let mut slides = SmallVec::<_, 2>::new();
         for (at, request) in requests.iter().enumerate().filter(|(_, request)| segment_of(request).is_some()) {
             // A segment may have ended between two requests for one key. Both count in that of the first.
             let window_of = |of: &Request| (of.meter.scope, of.digest.word(), segment_of(of).map(|it| it.period));
@@ -306,7 +306,7 @@ impl Slide<'_> {
         // A request in the current segment names no admission, so it also reaches the segments of other clocks.
         let is_current = chosen >= self.table.calendar.segment_at(self.chosen.period, self.now).number;
         let mut others = self.used.clone();
-        others.retain(|&mut (number, _)| number < chosen || (number > chosen && (is_reset || is_current)));
+        others.retain(|&(number, _)| number < chosen || (number > chosen && (is_reset || is_current)));
         others.sort_unstable_by_key(|&(number, _)| self.return_of(number));
         let mut beyond = permits.saturating_sub(self.sum - self.others);
         let mut left = permits;
@@ -344,7 +344,7 @@ impl Slide<'_> {
         let left = |until: Option<Timestamp>| until.unwrap_or_default().saturating_since(self.now);
         let retry_after = Depletion::lacking_in(&on_sum).map(|lacking| {
             let mut lacking = self.permits_in(lacking);
-            let mut used = used().collect::<SmallVec<[_; 13]>>();
+            let mut used = used().collect::<SmallVec<_, 13>>();
             if self.counting.has_one_clock() {
                 used.sort_unstable();
             } else {

@@ -25,7 +25,7 @@ impl ZoneCheck {
 
     /// Ends the report if no mismatched window has arrived for a while.
     pub(super) fn expire(&self, now: Timestamp) {
-        if self.0.fetch_update(Relaxed, Relaxed, |until| (1..=now.raw()).contains(&until).then_some(0)).is_ok() {
+        if self.0.try_update(Relaxed, Relaxed, |until| (1..=now.raw()).contains(&until).then_some(0)).is_ok() {
             tracing::info!("no more counts with other time zone rules have arrived");
         }
     }

@@ -367,8 +367,8 @@ async fn concurrent_callers_get_no_errors_if_the_primary_fails() {
     }
     let modes = Arc::new([WORKS, FAILS, Mode::Hangs, Mode::After(Duration::ZERO), Mode::Mute]);
     let switching = tokio::spawn(async move {
-        for turn in 0.. {
-            store.set(modes[turn % modes.len()]);
+        for mode in modes.iter().cycle() {
+            store.set(*mode);
             sleep(Duration::from_millis(15)).await;
         }
     });

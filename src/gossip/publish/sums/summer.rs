@@ -199,8 +199,7 @@ impl Publisher<'_> {
     /// Sends the levels that are due to all members, those of the most used buckets first.
     pub(super) fn send_levels(&mut self, now: Timestamp) {
         let summer = &mut self.state.sums.summer;
-        while let Some((_, key)) = summer.soon.front().copied().filter(|(due, _)| *due <= now) {
-            summer.soon.pop_front();
+        while let Some((_, key)) = summer.soon.pop_front_if(|(due, _)| *due <= now) {
             summer.add_due(key, now);
         }
         if summer.due.is_empty() || now < summer.next_levels {

@@ -19,7 +19,7 @@ use super::{Call, Reply};
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| deadline::script(include_str!("window.lua"), AfterDeadline::Peek));
 
 /// A count outlives its window by two lengths, but at most by this time. Nodes whose clocks are behind still need it.
-const MAX_GRACE: Duration = Duration::from_secs(60 * 60);
+const MAX_GRACE: Duration = Duration::from_hours(1);
 
 /// A calendar window or a fixed window. It is displayed as its part of the key's name.
 #[derive(Clone, Copy)]
