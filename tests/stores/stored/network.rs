@@ -58,8 +58,9 @@ impl Network {
                 if faults.has_ended.load(SeqCst) {
                     return;
                 }
-                let addr = faults.target.lock().unwrap().clone();
-                let Ok(server) = TcpStream::connect(addr) else { continue };
+                // Locked until the connection is listed, or a `cut` after `lead_to` could miss one to the former target.
+                let addr = faults.target.lock().unwrap();
+                let Ok(server) = TcpStream::connect(&*addr) else { continue };
                 faults.clients.lock().unwrap().push(client.try_clone().unwrap());
                 Arc::clone(&faults).forward(number, &client, &server, Direction::ToServer);
                 Arc::clone(&faults).forward(number, &server, &client, Direction::ToClient);
