@@ -3,7 +3,7 @@ use std::{error::Error, time::Duration};
 use peerlimit::{Exact, Limiter, OnTimeout, Quota, RateLimiter as _, Rules};
 
 fn codes(limiter: &Limiter) -> Result<Exact, Box<dyn Error>> {
-    const PAUSE: Duration = Duration::from_secs(15 * 60);
+    const PAUSE: Duration = Duration::from_mins(15);
     let codes = limiter.scope("codes", Quota::per_sliding(5, PAUSE));
     codes.set_rules(Rules::new().lockout(PAUSE))?;
     Ok(codes.exact().on_timeout(OnTimeout::Fail))
