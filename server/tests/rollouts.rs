@@ -60,6 +60,8 @@ fn only_an_instance_that_could_lose_counts_waits() {
     let rules = folder.write("a.yaml", yearly(5));
     let saved = peerlimit::Limiter::builder(peerlimit::Quota::per_day(5)).bind(([127, 0, 0, 1], 0).into());
     let saved = saved.start_on_thread().unwrap();
+    // The snapshot of a node that still waits for the counts does not stand in for them.
+    eventually("the node has the counts", || saved.counts_status() == peerlimit::CountsStatus::Complete);
     assert!(saved.allow("ann"));
     let snapshot = folder.write("counts", saved.snapshot());
     let peers = silent.local_addr().unwrap().to_string();
