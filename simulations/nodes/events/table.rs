@@ -35,6 +35,8 @@ const COLUMNS: [Case; 5] = [
 /// The seeds for each aim of a burst, and those for the bills.
 const BURST_SEEDS: u64 = 30;
 const BILL_SEEDS: u64 = 40;
+/// The seeds for lone requests in a join. In a mostly local scope, only one run in 40 meets the worst moment.
+const JOIN_SEEDS: u64 = 400;
 
 /// One cell of the table.
 struct Figure {
@@ -66,7 +68,11 @@ fn measure(case: Case, event: Event, targets: &[Target]) -> Vec<Figure> {
         // With so few datagrams, a node takes longest to bypass an owner.
         let loads = loads.chain([(Shape::Single, false)]);
         let aims = loads.flat_map(|(shape, is_busy)| targets.iter().map(move |&target| Aim { target, shape, is_busy }));
-        aims.flat_map(|aim| aim.hits::<Limiters>(case, seeds(BURST_SEEDS))).collect()
+        let count = |aim: Aim| match (aim.target, aim.shape) {
+            (Target::Join, Shape::Single) => JOIN_SEEDS,
+            _ => BURST_SEEDS,
+        };
+        aims.flat_map(|aim| aim.hits::<Limiters>(case, seeds(count(aim)))).collect()
     };
     let (near, far) = (hits(case), hits(Case { delay: millis(20), ..case }));
     let largest = |hits: &[Hit]| hits.iter().map(|hit| hit.admitted).max().expect("a burst");
