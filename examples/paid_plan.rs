@@ -180,8 +180,8 @@ impl Service {
             token_rules = token_rules.plan(name, monthly(tokens));
         }
         // A request that names no plan is refused.
-        let requests = limiter.scope("requests", Quota::per_minute(1).refuse_all());
-        let tokens = limiter.scope("tokens", monthly(1).refuse_all());
+        let requests = limiter.scope("requests", Quota::REFUSE_ALL);
+        let tokens = limiter.scope("tokens", Quota::REFUSE_ALL);
         requests.set_rules(request_rules)?;
         tokens.set_rules(token_rules)?;
         // 17 March 2026 at 15:00, and 31 January 2026 at 09:30, in UTC.

@@ -1,6 +1,6 @@
-//! Warnings about what a template leaves behind in valid settings: empty fields, and tokens that cannot be meant.
+//! Warnings about what a template leaves behind in valid settings: empty fields, and empty discovery.
 //!
-//! They are no errors, because an error would stop a service that has started so far.
+//! They are no errors, because the first node of a cluster has them on purpose.
 
 use std::{
     fmt,
@@ -34,8 +34,6 @@ const MAX_NAME: usize = 256;
 pub(super) struct Leftovers {
     /// The paths of the fields that have no value.
     empty_fields: Vec<String>,
-    /// The positions of the entries that are no single token.
-    doubtful_tokens: Vec<String>,
     /// Whether a secret and discovery are named, and all of discovery is empty.
     pub(super) has_empty_discovery: bool,
     /// Shared by all clones, because a start passes the settings both to a builder and to the limiter.
@@ -43,8 +41,8 @@ pub(super) struct Leftovers {
 }
 
 impl Leftovers {
-    pub(super) fn new(doubtful_tokens: Vec<String>) -> Self {
-        Self { empty_fields: Vec::new(), doubtful_tokens, has_empty_discovery: false, logged: Arc::new(Once::new()) }
+    pub(super) fn new() -> Self {
+        Self { empty_fields: Vec::new(), has_empty_discovery: false, logged: Arc::new(Once::new()) }
     }
 
     /// Adds the empty fields that are probably mistakes.
@@ -64,24 +62,16 @@ impl Leftovers {
 
     /// Returns a hash of what [`log_once`](Self::log_once) reports.
     pub(super) fn fingerprint(&self) -> u64 {
-        xxh3_64(format!("{:?} {:?}", self.empty_fields, self.doubtful_tokens).as_bytes())
+        xxh3_64(format!("{:?}", self.empty_fields).as_bytes())
     }
 
     pub(super) fn log_once(&self) {
-        let named = |places: &[String]| printable(&places[..places.len().min(MAX_NAMED)].join(", "));
         self.logged.call_once(|| {
             if !self.empty_fields.is_empty() {
                 tracing::warn!(
-                    fields = named(&self.empty_fields),
+                    fields = printable(&self.empty_fields[..self.empty_fields.len().min(MAX_NAMED)].join(", ")),
                     count = self.empty_fields.len(),
                     "settings have no value; using their defaults; fill them in, or remove them"
-                );
-            }
-            if !self.doubtful_tokens.is_empty() {
-                tracing::warn!(
-                    entries = named(&self.doubtful_tokens),
-                    "bearer tokens in the settings have a space, a comma, a placeholder or a broken hash; their rules \
-                     match only that exact text; give each token an entry of its own"
                 );
             }
         });

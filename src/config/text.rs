@@ -39,6 +39,11 @@ pub(crate) fn required<'de, D: Deserializer<'de>, T: FromText>(from: D) -> Resul
     optional(from)?.ok_or_else(|| D::Error::custom("the value is empty"))
 }
 
+/// Deserializes a field that may be missing, but not empty.
+pub(super) fn filled<'de, D: Deserializer<'de>, T: FromText>(from: D) -> Result<Option<T>, D::Error> {
+    required(from).map(Some)
+}
+
 fn parse_with<T, E: de::Error>(text: Option<String>, parse: fn(&str) -> Result<T, String>) -> Result<Option<T>, E> {
     text.as_deref().map(str::trim).filter(|text| !text.is_empty()).map(parse).transpose().map_err(E::custom)
 }

@@ -160,12 +160,10 @@ async fn rules_of_a_file_apply_to_bearer_tokens_and_to_text() {
 }
 
 #[test]
-fn tokens_that_differ_only_as_text_keep_loading_and_a_broken_hash_is_logged() {
-    let log = Log::default();
-    let _capture = log.capture_thread();
-    let text = "quota = '1/d'\nblock = ['ann ', 'sha256:abc']\nexempt = ['ann']";
-    Limiter::local(Quota::per_day(1)).apply(&Config::from_toml(text).unwrap()).unwrap();
-    assert!(log.text().contains("a broken hash") && log.text().contains("block [2]"), "{}", log.text());
+fn tokens_that_differ_only_as_text_keep_loading() {
+    let limiter = Limiter::local(Quota::per_day(1));
+    limiter.apply(&Config::from_toml("quota = '1/d'\nblock = ['ann ']\nexempt = ['ann']").unwrap()).unwrap();
+    assert!(limiter.check("ann").exempt && !limiter.allow("ann "));
 }
 
 #[tokio::test]

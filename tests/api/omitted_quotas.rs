@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, Quota, Rules, Scope, Window,
+    config::Config,
     http::{ByResponse, RateLimitLayer, key},
 };
 use peerlimit_testkit::{
@@ -136,5 +137,44 @@ fn end_of_a_suspension_by_a_rule_leaves_the_key_spent() {
         api.set_rules(rules()).unwrap();
         clock.advance(5 * SECOND);
         assert_eq!(named.usage("acme").used, 100, "plan: {names_plan}");
+    }
+}
+
+#[test]
+fn scopes_of_a_file_without_quotas_serve_plans_and_refuse_other_calls() {
+    let file =
+        "[scopes.api.plans]\nday = '1000/d'\nmonth = '1000 per calendar month'\n[scopes.own.quotas]\nacme = '7/d'";
+    let log = Log::default();
+    let _capture = log.capture_thread_up_to(tracing::Level::WARN);
+    let limiter = Limiter::local_with_clock(DAILY, ManualClock::new());
+    limiter.apply(&Config::from_toml(file).unwrap()).unwrap();
+    let [api, own] = ["api", "own"].map(|name| limiter.existing_scope(name).unwrap());
+    for plan in ["day", "month"] {
+        assert_eq!(api.plan(plan).unwrap().check_n(plan, 400).remaining, 600);
+    }
+    assert_eq!(own.check("acme").remaining, 6);
+    assert_eq!(log.take(), "");
+    for scope in [&api, &own, limiter.default_scope()] {
+        assert!(scope.check("day").is_impossible() && scope.check("day").is_impossible());
+        assert_eq!(log.take().matches("names no quota").count(), 1, "{scope:?}");
+    }
+    assert_eq!(api.plan("day").unwrap().usage("day").used, 400);
+}
+
+#[test]
+fn settings_need_a_quota_wherever_no_key_would_have_one() {
+    for valid in ["plans: {pro: 9/s}", "scopes: {api: 1/s}", "in_flight: {jobs: 2}"] {
+        assert_eq!(Config::from_yaml(valid).unwrap().quota, Quota::REFUSE_ALL, "{valid}");
+    }
+    for (yaml, expected) in [
+        ("cluster: shop", "quota: missing"),
+        ("scopes: {}", "quota: missing"),
+        ("block: [ann]\nscopes: {api: 1/s}", "quota: missing"),
+        ("exact: true\nscopes: {api: 1/s}", "quota: missing"),
+        ("quota:\nscopes: {api: 1/s}", "quota: the value is empty"),
+        ("scopes: {api: {block: [ann], plans: {}}}", "scopes.api.quota: missing"),
+    ] {
+        let error = Config::from_yaml(yaml).unwrap_err().to_string();
+        assert!(error.ends_with(expected), "{yaml}: {error}");
     }
 }

@@ -91,7 +91,8 @@ async fn secret_with_empty_discovery_causes_a_warning() {
 }
 
 #[test]
-fn joined_tokens_and_placeholders_cause_a_warning_in_each_list() {
+fn joined_tokens_and_placeholders_are_errors_in_each_list() {
+    let error = |yaml: &str| Config::from_yaml(&format!("quota: 5/m\n{yaml}\n")).unwrap_err().to_string();
     let joined = ["sk-a sk-b", "sk-a,sk-b", "sk-a;sk-b", "Bearer sk-a sk-b"];
     for token in joined.into_iter().chain(["${TOKEN}", "sk-${TOKEN}", "$TOKEN", "sk-{{.TOKEN}}", "<nil>"]) {
         for (list, entries) in [
@@ -101,12 +102,17 @@ fn joined_tokens_and_placeholders_cause_a_warning_in_each_list() {
             ("quotas", format!("{{good: 1/s, '{token}': 1/s}}")),
         ] {
             let rules = format!("plans: {{pro: 9/s}}\n{list}: {entries}");
-            let log = assert_one_warning(&format!("keys: bearer_token\n{rules}"), &format!("\"{list} [2]\""));
-            assert!(!log.contains("sk-") && !log.contains("TOKEN"), "{log}");
+            let error = error(&format!("keys: bearer_token\n{rules}"));
+            assert!(error.contains(&format!("{list}: entry 2: the token has a space")), "{error}");
+            assert!(!error.contains("sk-") && !error.contains("TOKEN"), "{error}");
             assert_eq!(warnings(&format!("keys: text\n{rules}")), "");
         }
     }
-    assert_one_warning("scopes: {api: {quota: 1/s, keys: bearer_token, block: [a b]}}", "scopes.api.block [1]");
+    let in_scope = error("scopes: {api: {quota: 1/s, keys: bearer_token, block: [a b]}}");
+    assert!(in_scope.contains("scopes.api.block: entry 1"), "{in_scope}");
+    let broken_hash = error("block: ['sha256:9f86']");
+    assert!(broken_hash.contains("block: entry 1: sha256: must be followed by 64"), "{broken_hash}");
+    assert_eq!(warnings("keys: text\nblock: ['sha256:9f86']"), "");
     assert_eq!(warnings(&format!("keys: bearer_token\nblock: [' a ', Bearer b, 'c.D+/~=', 'sha256:{SECRET}']")), "");
 }
 

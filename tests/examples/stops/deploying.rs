@@ -10,7 +10,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let var = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
     // 1. Start the node on its own thread, where busy handlers cannot delay it.
-    let limiter = Limiter::builder(Quota::per_second(100)) // only for `limiter.check`
+    let limiter = Limiter::builder(Quota::REFUSE_ALL) // each limit is a scope
         .cluster("api-production")
         .bind(var("GOSSIP").unwrap_or("0.0.0.0:7946".into()).parse()?)
         .discover(StaticDiscoverer::new(var("PEERS")?.split(',')))
