@@ -22,7 +22,7 @@
 use std::{hint::black_box, time::Duration};
 
 use governor::middleware::StateInformationMiddleware;
-use peerlimit::{Configured, Quota, RateLimiter as _, Rules};
+use peerlimit::{Configured, Quota, Rules};
 use peerlimit_benches::{
     futures::now,
     keys::{Accesses, CUSTOMERS, Spread, names, start_of},

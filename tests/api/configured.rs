@@ -7,9 +7,12 @@ use std::{
 
 use allocation_counter::measure;
 use peerlimit::{
-    Clock, Configured, Limiter, ManualClock, OnTimeout, OwnerTimeout, Quota, Rules, WaitError, config::Config,
+    Clock, Configured, Limiter, ManualClock, OnTimeout, OwnerTimeout, Quota, Reason, Rules, WaitError, config::Config,
 };
-use peerlimit_testkit::http::now;
+use peerlimit_testkit::{
+    http::now,
+    virtual_net::{DELIVERY_TIME, ready_nodes},
+};
 
 const QUOTAS: [&str; 4] = ["10/h", "10 per calendar hour", "10 per fixed 1h", "10 per sliding 1h"];
 
@@ -64,5 +67,46 @@ async fn file_applies_to_a_converted_scope_but_not_to_a_converted_exact() {
         let derived = from_exact.starting_at(UNIX_EPOCH).unwrap();
         assert_eq!(derived.check_n("ann", 2).await, Err(OwnerTimeout { timeout }), "{setting}");
         assert!(matches!(derived.until_ready("ann").await, Err(WaitError::OwnerTimeout { .. })), "{setting}");
+    }
+}
+
+/// The futures outlive their keys, and the ignored ones cause no warning.
+#[tokio::test(start_paused = true)]
+#[deny(unused_must_use)]
+async fn one_handle_charges_refunds_reserves_and_bans() {
+    let nodes = ready_nodes::<3>(|| Limiter::builder(Quota::REFUSE_ALL)).await;
+    for kind in ["approximate", "exact", "mostly local"] {
+        let limits = nodes.each_ref().map(|node| {
+            let scope = node.scope(kind, Quota::per_day(1_000));
+            scope.set_rules(Rules::new().longest_ban(Duration::from_hours(1))).unwrap();
+            match kind {
+                "approximate" => Configured::from(scope),
+                "exact" => scope.exact().into(),
+                _ => scope.exact().mostly_local().into(),
+            }
+        });
+        // Some of these keys belong to another node.
+        for id in 0..6 {
+            let key = || format!("user-{id}");
+            let left = async || {
+                tokio::time::sleep(DELIVERY_TIME).await;
+                let peeking = limits[1].peek(key().as_str());
+                peeking.await.unwrap().remaining
+            };
+            limits[0].charge(key(), 300);
+            assert_eq!(left().await, 700, "{kind}");
+            limits[0].refund(key(), 100);
+            assert_eq!(left().await, 800, "{kind}");
+            let charging = limits[0].charge(key().as_str(), 50);
+            assert_eq!(charging.await.unwrap().remaining, 750, "{kind}");
+            let reserving = limits[0].reserve(key().as_str(), 500);
+            let (decision, reservation) = tokio::spawn(reserving).await.unwrap().unwrap();
+            assert!(decision.allowed, "{kind}");
+            reservation.settle(20).await;
+            assert_eq!(left().await, 730, "{kind}");
+            limits[0].ban(key(), Duration::from_hours(1)).unwrap();
+            assert_eq!(left().await, 0, "{kind}");
+            assert_eq!(limits[2].check(key()).await.unwrap().reason(), Some(Reason::Banned), "{kind}");
+        }
     }
 }

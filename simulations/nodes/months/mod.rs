@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
 };
 
-use peerlimit::{Builder, Limiter, Quota, Rules, Secrets, keys};
+use peerlimit::{Builder, Limiter, Quota, RateLimiter as _, Rules, Secrets, keys};
 use peerlimit_testkit::{
     virtual_net::{DELIVERY_TIME, Network, network, start_date},
     wait_async::eventually,

@@ -1,6 +1,6 @@
 use std::time::{Duration, SystemTime};
 
-use peerlimit::{Configured, OwnerTimeout, RateLimiter as _};
+use peerlimit::{Configured, OwnerTimeout};
 
 /// Each row has the result of `Customer::month`, and the billed usage. `read_at` is when the
 /// query began.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use peerlimit::{Configured, RateLimiter as _, Slot};
+use peerlimit::{Configured, Slot};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},

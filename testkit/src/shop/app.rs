@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use peerlimit::{
-    Configured, Decision, InFlight, Limiter, OnTimeout, OwnerTimeout, Quota, RateLimiter as _, Reason, Reservation,
-    Rules, SlotError, Window,
+    Configured, Decision, InFlight, Limiter, OnTimeout, OwnerTimeout, Quota, Reason, Reservation, Rules, SlotError,
+    Window,
     http::{ByResponse, Limit, OnError, RateLimitLayer, Refusal, key},
     keys,
 };
@@ -179,7 +179,7 @@ impl App {
                 month.reset(key).await.map_or(Told::Unavailable, |()| Told::Served)
             }
             Route::Login { .. } => send(self.login.clone(), call).await,
-            Route::LoginForm => told(self.logins.peek(&address_key(call.client)).await),
+            Route::LoginForm => told(self.logins.peek(address_key(call.client)).await),
             Route::Job { member } => {
                 let member = [&key[..], &[member]].concat();
                 told(Configured::check_all(&[(&self.teams, key), (&self.members, member)]).await)

@@ -30,7 +30,7 @@ async fn login(
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init(); // the node's warnings
     let var = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
-    let limiter = Limiter::builder(Quota::per_second(100)) // only for `limiter.check`
+    let limiter = Limiter::builder(Quota::REFUSE_ALL) // each limit is a scope
         .cluster("api-production")
         .bind(var("GOSSIP").unwrap_or("0.0.0.0:7946".into()).parse()?)
         .discover(StaticDiscoverer::new(var("PEERS")?.split(',')))

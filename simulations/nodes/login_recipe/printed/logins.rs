@@ -1,6 +1,6 @@
 use std::net::IpAddr;
 
-use peerlimit::{Configured, Decision, Limiter, Quota, RateLimiter as _, Scope, keys};
+use peerlimit::{Configured, Decision, Limiter, Quota, Scope, keys};
 
 /// Your own middleware adds this if a signed cookie proves an earlier login as `name`.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl Logins {
             None => Outcome::Unavailable,
         };
         for (limit, key) in limits {
-            drop(limit.refund(&key, 1)); // finishes in the background
+            limit.refund(key, 1); // finishes in the background
         }
         outcome
     }
