@@ -51,6 +51,7 @@ mod support;
 mod surroundings;
 #[cfg(target_os = "linux")]
 mod systemd;
+mod times;
 #[cfg(target_os = "linux")]
 mod tls;
 mod top;

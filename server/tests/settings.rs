@@ -52,6 +52,13 @@ fn a_flag_can_turn_off_a_variable() {
 }
 
 #[test]
+fn duration_that_overflows_is_an_error() {
+    let output = program().args(["--drain", "18446744073709551615s 1000ms", "a.yaml"]).output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && error.contains("--drain") && error.contains("too big"), "{error}");
+}
+
+#[test]
 fn flags_may_come_before_or_after_check() {
     let folder = Folder::new();
     let rules = folder.write("a.yaml", yearly(50));

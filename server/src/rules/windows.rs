@@ -6,7 +6,7 @@ use peerlimit::Quota;
 
 use crate::{
     limit::{Limit, Unit},
-    quoted,
+    quoted, times,
 };
 
 use super::{fields::Fields, yaml::Fault};
@@ -76,7 +76,7 @@ pub(super) fn shifted_start(limit: Limit, fields: &Fields<'_>) -> Option<Fault> 
         return None;
     }
     let written = fields.text("start").ok()??;
-    let in_utc = humantime::format_rfc3339_seconds(limit.calendar?.start()?).to_string();
+    let in_utc = times::date(limit.calendar?.start()?);
     let written_day = day_of(written)?;
     let utc_day = day_of(&in_utc)?;
     if written_day == utc_day || written_day.max(utc_day) <= 27 {

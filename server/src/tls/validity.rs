@@ -3,12 +3,13 @@
 use std::{path::Path, time::SystemTime};
 
 use anyhow::{Context as _, bail};
-use humantime::format_rfc3339_seconds;
 use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 use x509_cert::{
     der::{self, AnyRef, Decode as _, Reader as _, SliceReader, Tagged as _},
     time::Time,
 };
+
+use crate::times;
 
 /// Returns the first and the last time at which a certificate is valid, in DER (RFC 5280, section 4.1).
 ///
@@ -44,8 +45,8 @@ pub(super) fn own_expiry(certificate: &CertificateDer<'_>, file: &Path) -> anyho
     ParsedCertificate::try_from(certificate).context("is not valid X.509 of version 3")?;
     let now = SystemTime::now();
     match dates(certificate, file) {
-        [_, Some(end)] if now > end => bail!("expired at {}", format_rfc3339_seconds(end)),
-        [Some(start), _] if now < start => bail!("is not valid before {}", format_rfc3339_seconds(start)),
+        [_, Some(end)] if now > end => bail!("expired at {}", times::date(end)),
+        [Some(start), _] if now < start => bail!("is not valid before {}", times::date(start)),
         [_, end] => Ok(end),
     }
 }
