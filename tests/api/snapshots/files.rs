@@ -180,14 +180,16 @@ async fn node_that_hashes_with_its_secret_needs_a_digest_secret_for_its_file() {
     node.close().await;
 }
 
-/// Prints the size of a node's snapshot with a full table and a full log, and the time to save it.
+/// Prints the size of a snapshot with a full table, and the time to save it: for a local limiter, which saves version 1,
+/// and for a node with a full log.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "fills the default memory"]
 async fn weekly_time_and_size_of_a_full_node() {
     for version in [1, 2] {
         let folder = Scratch::new();
-        let builder = Limiter::builder(MONTHLY).bind("127.0.0.1:0".parse().unwrap()).snapshot_version(version);
-        let limiter = builder.snapshot_file(folder.0.join("counts")).start().await.unwrap();
+        let builder = Limiter::builder(MONTHLY).bind("127.0.0.1:0".parse().unwrap());
+        let builder = builder.snapshot_file(folder.0.join("counts"));
+        let limiter = if version == 1 { builder.start_local() } else { builder.start().await }.unwrap();
         (0..863_000_u32).for_each(|key| assert!(limiter.check_n(key.to_le_bytes(), u64::from(1 + key % 97)).allowed));
         // The first save also publishes the permits.
         limiter.save_snapshot().unwrap();

@@ -37,21 +37,26 @@ async fn refund_after_close_outweighs_an_earlier_snapshot() {
 }
 
 #[tokio::test]
-async fn version_1_is_saved_on_request() {
+async fn node_saves_version_2_and_local_limiter_saves_version_1() {
     let limiter = builder().start().await.unwrap();
     assert!(limiter.check_n("acme", 70).allowed);
     let newer = limiter.snapshot();
-    let older = builder().restore(&*newer).snapshot_version(1).start().await.unwrap().snapshot();
+    let older = builder().restore(&*newer).start_local().unwrap().snapshot();
     assert_eq!([newer[12], older[12]], [2, 1]);
     assert_eq!(used_after(&[&older]), 70);
-    let error = builder().snapshot_version(3).validate().unwrap_err().to_string();
-    assert!(error.contains("snapshot_version is 3, must be from 1 to 2"), "{error}");
 }
 
 /// Returns the snapshot of a node that has restored `earlier`, and then been used.
 async fn saved_after(builder: Builder, earlier: &[&[u8]], used: impl FnOnce(&Limiter)) -> Vec<u8> {
     let limiter = earlier.iter().fold(builder, |builder, bytes| builder.restore(*bytes)).start().await.unwrap();
     used(&limiter);
+    limiter.snapshot()
+}
+
+/// Returns a snapshot of version 1, in which one key has used `cost` permits.
+fn saved_without_log(cost: u64) -> Vec<u8> {
+    let limiter = builder().start_local().unwrap();
+    assert!(limiter.check_n("acme", cost).allowed);
     limiter.snapshot()
 }
 
@@ -82,19 +87,17 @@ async fn smaller_quota_in_one_snapshot_cuts_no_level() {
 
 #[tokio::test]
 async fn leftover_of_version_1_undoes_no_refund() {
-    let old =
-        saved_after(builder().snapshot_version(1), &[], |limiter| assert!(limiter.check_n("acme", 8_000).allowed))
-            .await;
+    let old = saved_without_log(8_000);
     let new = saved_after(builder(), &[&old], |limiter| limiter.refund("acme", 7_500)).await;
     assert_eq!([used_after(&[&old, &new]), used_after(&[&new, &old])], [500; 2]);
 }
 
 #[tokio::test]
 async fn snapshot_without_a_log_is_reported_and_spoils_no_sum() {
-    let mut restoring = builder();
-    for (version, cost) in [(1, 9), (2, 100), (2, 30)] {
+    let mut restoring = builder().restore(saved_without_log(9));
+    for cost in [100, 30] {
         let spend = |limiter: &Limiter| assert!(limiter.check_n("acme", cost).allowed);
-        restoring = restoring.restore(saved_after(builder().snapshot_version(version), &[], spend).await);
+        restoring = restoring.restore(saved_after(builder(), &[], spend).await);
     }
     let limiter = restoring.start_local().unwrap();
     assert_eq!((left(limiter.default_scope(), "acme"), limiter.health().partially_merged_keys), (10_000 - 130, 1));
