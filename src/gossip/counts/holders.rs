@@ -1,7 +1,6 @@
 //! Which of two members holds more of the counts. That decides who waits, who owns keys, and from whom a node fetches.
 //!
-//! A member's [`Holding`] decides. Its age counts only in a tie, and until it has stated one, which a node of 0.1.16 never
-//! does.
+//! A member's [`Holding`] decides. Its age counts only in a tie, and until it has stated one.
 
 use crate::{
     crdt::ScopeId,
