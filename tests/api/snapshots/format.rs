@@ -6,7 +6,7 @@ use std::{
 };
 
 use peerlimit::{
-    Builder, Limiter, Quota, Reason, Rules, Secrets, SnapshotError, StartError, Window,
+    Builder, CountsStatus, Limiter, Quota, Reason, Rules, Secrets, SnapshotError, StartError, Window,
     bucket::Timestamp,
     crdt::{Cell, Count, Digest, Epoch, RunId, SavedRun, ScopedDigest, Version},
     gossip::{
@@ -117,6 +117,19 @@ fn snapshot_of_35f8215e_stays_readable() {
         let with_start = scope.starting_at(UNIX_EPOCH + Duration::from_secs(1_700_000_123)).unwrap();
         assert_eq!(left(&with_start.with_limit(700).unwrap(), "bob"), 200, "{quota}");
     }
+}
+
+/// The file of a real node of release 0.2.0 that was still waiting for the counts. These bytes never change.
+const OF_5C6FEFA9: &[u8] = include_bytes!("5c6fefa9-waiting.snapshot");
+
+#[tokio::test]
+async fn snapshot_of_5c6fefa9_stays_readable_and_shows_that_its_node_was_waiting() {
+    let builder = || Limiter::builder(DAILY).digest_secret([7; 32]).restore(OF_5C6FEFA9);
+    let limiter = builder().start_local_with_clock(clock_at(1_799_430_859 + 6 * HOUR)).unwrap();
+    assert_eq!(left(limiter.default_scope(), "alice:0"), 30 + 25);
+
+    let node = builder().bind("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+    assert_eq!(node.wait_for_counts().await, CountsStatus::Waived);
 }
 
 /// What the [`engine`] saves in each version. These bytes never change.
