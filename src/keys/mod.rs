@@ -1,4 +1,4 @@
-//! Keys from addresses, numbers and several parts.
+//! Keys from addresses, tokens, numbers and several parts.
 //!
 //! A key is any `AsRef<[u8]>`, such as a string or a UUID. These functions cover other types. Their bytes are the same
 //! on every platform and in every release, and equal those of the middleware's keys.
@@ -20,10 +20,12 @@
 //! ```
 
 pub(crate) mod forwarded;
+mod kind;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub use forwarded::forwarded_for;
+pub use kind::KeyKind;
 
 /// Returns the key of a client's address.
 ///
@@ -57,6 +59,18 @@ pub fn addr_with_ipv6_prefix(client: IpAddr, bits: u8) -> Vec<u8> {
         IpAddr::V4(addr) => addr.octets().into(),
         IpAddr::V6(addr) => addr.octets().into(),
     }
+}
+
+/// Returns the key of a bearer token: its SHA-256 hash, so that the token reaches no store and no log. Pass the token
+/// without the word `Bearer`.
+#[must_use]
+pub fn bearer_token(token: impl AsRef<[u8]>) -> Vec<u8> {
+    hash_of_token(token.as_ref()).as_ref().into()
+}
+
+#[inline]
+pub(crate) fn hash_of_token(token: &[u8]) -> impl AsRef<[u8]> + use<> {
+    ring::digest::digest(&ring::digest::SHA256, token.trim_ascii())
 }
 
 /// Returns the key of a number: its decimal digits. So it does not depend on the integer type, and matches the same

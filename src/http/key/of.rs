@@ -2,9 +2,9 @@
 //!
 //! If your own closure in [`from_fn`](super::from_fn) writes the key, pass the same bytes to these methods.
 //!
-//! A limiter sees only bytes. The key of a bearer token is its digest, and the key of an address is binary. So
-//! `block("sk-abc")` and `exempt("127.0.0.1")` match no request. Each function here returns the key that the extractor
-//! of the same name writes:
+//! A limiter sees only bytes. The key of a bearer token is its digest, and the key of an address is binary. Rules
+//! find such a key by its text, but a call such as `block("sk-abc")` does so only if the rules name the
+//! [kind of keys](crate::Rules::keys). Each function here returns the key that the extractor of the same name writes:
 //!
 //! ```
 //! use peerlimit::{Limiter, Quota, http::key};
@@ -29,7 +29,6 @@ use http::Method;
 use super::{
     KeyWriter,
     path::{write_method, write_path},
-    request::write_token,
 };
 
 /// Returns the key of [`peer_addr`](super::peer_addr) and [`peer_addr_from`](super::peer_addr_from) for a client.
@@ -44,7 +43,7 @@ pub fn addr(client: IpAddr) -> Vec<u8> {
 /// Returns the key of [`bearer_token`](super::bearer_token). Pass the token without the word `Bearer`.
 #[must_use]
 pub fn bearer_token(token: impl AsRef<[u8]>) -> Vec<u8> {
-    written(|key| write_token(token.as_ref().trim_ascii(), key))
+    crate::keys::bearer_token(token)
 }
 
 /// Returns the key of [`header`](super::header), which is the value itself.
