@@ -1,7 +1,9 @@
 //! Applying the settings of scopes to a running limiter.
 
+use std::collections::BTreeMap;
+
 use crate::{
-    limiter::{InFlight, Limiter},
+    limiter::{FileSettings, InFlight, Limiter},
     table::ScopeSettings,
 };
 
@@ -15,8 +17,8 @@ impl Limiter {
     /// Consumed permits stay consumed, as with [`Scope::set_quota`](crate::Scope::set_quota).
     ///
     /// Applying the same settings again changes nothing. A scope that was removed from the settings keeps its quota,
-    /// and loses its rules and modes. The settings of the node itself, such as `bind` or `secret`, are ignored: only
-    /// [`Config::start`] uses them.
+    /// and loses its rules and modes. The settings of the node itself, such as `bind` or `secret`, are ignored: they
+    /// apply only at the start.
     ///
     /// Decisions continue during the call. It may visit every key, so run it on a thread that can block.
     ///
@@ -46,25 +48,33 @@ impl Limiter {
             let reason = format!("{total} limits with those of the limiter, must be at most {most}");
             return Err(ConfigError::field("in_flight", &reason));
         }
-        let named = config.scopes.iter().filter(|(name, _)| !name.is_empty());
-        let scopes = [(&String::new(), &config.quota)]
-            .into_iter()
-            .chain(named)
-            .map(|(name, quota)| {
-                let Details { rules, shadow, exact } = config.details.get(name).cloned().unwrap_or_default();
-                (ScopeSettings { name: name.clone(), quota: *quota, shadow, rules }, exact)
-            })
-            .collect();
-        self.configure(scopes, &config.in_flight).map_err(ConfigError::Rules)?;
-        let leftovers = config.leftovers.fingerprint();
-        if self.replace_leftovers(leftovers) != leftovers {
-            config.leftovers.log_once();
+        let settings = config.file_settings(config.details.clone());
+        let has_new_leftovers = settings.leftovers != self.leftovers();
+        self.configure(settings).map_err(ConfigError::Rules)?;
+        if has_new_leftovers {
+            config.leftovers.log();
         }
-        if config.scopes.contains_key("") {
+        Ok(())
+    }
+}
+
+impl Config {
+    /// Returns the settings of scopes and in-flight limits. `details` are those of this value, moved or cloned.
+    pub(super) fn file_settings(&self, mut details: BTreeMap<String, Details>) -> FileSettings {
+        if self.scopes.contains_key("") {
             tracing::warn!(
                 "scopes has an entry with an empty name; using the top-level settings for the default scope"
             );
         }
-        Ok(())
+        let named = self.scopes.iter().filter(|(name, _)| !name.is_empty());
+        let scopes = [(&String::new(), &self.quota)]
+            .into_iter()
+            .chain(named)
+            .map(|(name, quota)| {
+                let Details { rules, shadow, exact } = details.remove(name).unwrap_or_default();
+                (ScopeSettings { name: name.clone(), quota: *quota, shadow, rules }, exact)
+            })
+            .collect();
+        FileSettings { scopes, in_flight: self.in_flight.clone(), leftovers: self.leftovers.fingerprint() }
     }
 }

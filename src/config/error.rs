@@ -72,6 +72,9 @@ impl ConfigError {
 
     /// Wraps an error of the builder. If it quotes a value that must not be shown, only its edited message is kept.
     pub(super) fn bounds(error: StartError) -> Self {
+        if let StartError::Rules(error) = error {
+            return Self::Rules(error);
+        }
         let message = format!("{error:?}");
         if printable(&message) == message { Self::Bounds(error) } else { Self::unreadable(message) }
     }

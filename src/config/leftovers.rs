@@ -2,10 +2,7 @@
 //!
 //! They are no errors, because the first node of a cluster has them on purpose.
 
-use std::{
-    fmt,
-    sync::{Arc, Once},
-};
+use std::fmt;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,21 +27,15 @@ const MAX_NAME: usize = 256;
 
 /// The leftovers of one reading of the settings. They are logged when the settings are used, because only the limiter
 /// can tell a first reading from a reload.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Leftovers {
     /// The paths of the fields that have no value.
     empty_fields: Vec<String>,
     /// Whether a secret and discovery are named, and all of discovery is empty.
     pub(super) has_empty_discovery: bool,
-    /// Shared by all clones, because a start passes the settings both to a builder and to the limiter.
-    logged: Arc<Once>,
 }
 
 impl Leftovers {
-    pub(super) fn new() -> Self {
-        Self { empty_fields: Vec::new(), has_empty_discovery: false, logged: Arc::new(Once::new()) }
-    }
-
     /// Adds the empty fields that are probably mistakes.
     pub(super) fn add(&mut self, written: Written, has_secret: bool) {
         let Written { mut empty, filled, names_discovery } = written;
@@ -60,21 +51,20 @@ impl Leftovers {
         self.empty_fields = empty.into_iter().map(|field| field.shown).collect();
     }
 
-    /// Returns a hash of what [`log_once`](Self::log_once) reports.
+    /// Returns a hash of what [`log`](Self::log) reports.
     pub(super) fn fingerprint(&self) -> u64 {
         xxh3_64(format!("{:?}", self.empty_fields).as_bytes())
     }
 
-    pub(super) fn log_once(&self) {
-        self.logged.call_once(|| {
-            if !self.empty_fields.is_empty() {
-                tracing::warn!(
-                    fields = printable(&self.empty_fields[..self.empty_fields.len().min(MAX_NAMED)].join(", ")),
-                    count = self.empty_fields.len(),
-                    "settings have no value; using their defaults; fill them in, or remove them"
-                );
-            }
-        });
+    pub(super) fn log(&self) {
+        let count = self.empty_fields.len();
+        if count != 0 {
+            tracing::warn!(
+                fields = printable(&self.empty_fields[..count.min(MAX_NAMED)].join(", ")),
+                count,
+                "settings have no value; using their defaults; fill them in, or remove them"
+            );
+        }
     }
 }
 

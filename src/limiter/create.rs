@@ -40,9 +40,8 @@ impl Limiter {
     ///
     /// You can create a scope at any time. It starts with the counts that the other nodes have for it.
     ///
-    /// A [`Scope`] always decides on this node. If a configuration file makes the scope exact, call
-    /// [`configured`](Self::configured) instead. A `Scope` ignores that setting, and logs a warning at its first
-    /// decision.
+    /// [`Scope::check`] always decides on this node, and warns once if a configuration file makes the scope exact. Call
+    /// [`configured`](Self::configured) for such a scope.
     ///
     /// # Scopes that you create late
     ///

@@ -2,7 +2,7 @@
 
 use std::{error::Error, fmt, io, net::SocketAddr, path::PathBuf};
 
-use crate::{discovery::DiscoverError, setting::InvalidSetting, snapshot::SnapshotError};
+use crate::{discovery::DiscoverError, setting::InvalidSetting, snapshot::SnapshotError, table::RulesError};
 
 /// The reason why a limiter did not start. No task is left running, and no port stays bound.
 ///
@@ -13,6 +13,9 @@ pub enum StartError {
     /// A setting is invalid.
     #[error(transparent)]
     Setting(#[from] InvalidSetting),
+    /// The limiter has no room for the scopes or the plans of a configuration file.
+    #[error(transparent)]
+    Rules(#[from] RulesError),
     /// The address cannot be advertised, because its host is unspecified or multicast.
     #[error("`advertise` must be an address that peers can reach, got {addr}")]
     Advertise {

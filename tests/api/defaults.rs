@@ -7,9 +7,10 @@ use peerlimit::{
     Configured, DynRateLimiter, Limiter, OnTimeout, Quota, RateLimiter, Reason, Rules, Wait, WaitError,
     config::Config,
     http::{Limit, OnError, RateLimitLayer, key},
+    stores::failover::Failover,
 };
 use peerlimit_testkit::{
-    http::{Body, Handler, behind, request, send},
+    http::{Body, Handler, Store, behind, request, send},
     log::Log,
     virtual_net::{Network, Process, network},
 };
@@ -290,4 +291,92 @@ async fn warning_of_an_in_flight_limit_names_the_limit_the_effect_and_the_remedy
         let is_whole = |line: &&&str| parts.iter().all(|part| line.contains(part)) && line.contains("remedy=");
         assert_eq!((warnings.iter().filter(is_whole).count(), warnings.len()), (1, 2), "{text}");
     }
+}
+
+/// A user with a lockout at 10 sends 15 requests at once, while the team has 7 permits left.
+#[tokio::test(start_paused = true)]
+async fn burst_that_a_later_limit_cuts_short_starts_no_early_lockout() {
+    for seed in 0..20 {
+        let network = Network::new(seed);
+        let (nodes, _hosts) = cluster(&network).await;
+        let services = nodes.each_ref().map(|node| {
+            let users = node.scope("users", Quota::per_day(10));
+            users.set_rules(Rules::new().lockout(MS(900_000))).unwrap();
+            let [user, team] = [users, node.scope("teams", Quota::per_day(7))].map(|scope| scope.exact());
+            behind(&RateLimitLayer::limits(Limit::new(user, key::same()).and(Limit::new(team, key::same())))).0
+        });
+        sleep(MS(4_000)).await;
+        let ask = async |service| send(&service, request(&[])).await.status;
+        let statuses = services.iter().cycle().take(15).cloned().map(ask).collect::<JoinSet<_>>().join_all().await;
+        assert_eq!(statuses.iter().filter(|status| **status == 200).count(), 7, "seed {seed}");
+        sleep(MS(1_000)).await;
+        assert_eq!(nodes[0].existing_scope("users").unwrap().ban_left(""), None, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn refusal_that_starts_an_early_lockout_counts_once() {
+    let [users, teams] = [5, 99].map(|count| Limiter::local(Quota::per_day(count)).default_scope().clone());
+    users.set_rules(Rules::new().lockout(MS(900_000))).unwrap();
+    assert!(users.check_n("", 5).allowed);
+    let limits = Limit::new(users.clone(), key::same()).and(Limit::new(teams, key::same()));
+    assert_eq!(send(&behind(&RateLimitLayer::limits(limits)).0, request(&[])).await.status, 429);
+    assert_eq!((users.ban_left("").is_some(), users.stats().refused), (true, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_that_times_out_at_its_owner_is_no_refusal_in_the_stats() {
+    let network = network();
+    let (nodes, _hosts) = cluster(&network).await;
+    let exact = nodes[0].default_scope().exact().on_timeout(OnTimeout::Fail);
+    nodes[0].close().await;
+    assert!(matches!(exact.until_ready("ann").await, Err(WaitError::OwnerTimeout(_))));
+    assert_eq!(exact.scope().stats().refused, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_whose_fallback_fails_closed_refuses_while_both_are_unreachable() {
+    for (on_timeout, expected) in [(OnTimeout::Refuse, 503), (OnTimeout::Fail, 503), (OnTimeout::Decide, 200)] {
+        // The first timeout ends before that of the fallback, and the second one after it.
+        for timeout in [MS(50), MS(5_000)] {
+            let network = network();
+            let (nodes, hosts) = cluster(&network).await;
+            let [fallback, ..] = nodes.each_ref().map(|node| node.default_scope().exact().on_timeout(on_timeout));
+            sleep(MS(4_000)).await;
+            let store = Store::new(Limiter::local(Quota::per_day(5)));
+            store.fail(true);
+            let failover = Failover::builder(store, fallback).timeout(timeout).build().unwrap();
+            network.partition(&[&hosts[0]]);
+            assert_eq!(statuses(failover, None).await, [expected], "{on_timeout:?} within {timeout:?}");
+        }
+    }
+}
+
+/// Two nodes wait for ten calls a second, for three seconds. The loops ignore their errors.
+#[tokio::test(start_paused = true)]
+async fn waiters_of_a_closed_node_get_no_permits_and_keep_their_pace() {
+    let network = network();
+    let (nodes, _hosts) = cluster(&network).await;
+    let scopes = nodes.each_ref().map(|node| node.scope("partner", Quota::per_second(10).burst(1)));
+    let work = async |limit: Configured| {
+        let mut results = Vec::new();
+        let calls = async {
+            loop {
+                results.push(limit.until_ready("api").await);
+            }
+        };
+        tokio::time::timeout(MS(3_050), calls).await.unwrap_err();
+        results
+    };
+    nodes[0].close().await;
+    let (closed, open) = tokio::join!(work(scopes[0].clone().into()), work(scopes[1].clone().into()));
+    assert!(open.len() <= 31 && open.iter().all(Result::is_ok), "{open:?}");
+    let exact = work(scopes[0].exact().into()).await;
+    for results in [closed, exact] {
+        assert!((28..=31).contains(&results.len()), "{results:?}");
+        assert!(results.iter().all(|result| *result == Err(WaitError::Closed)), "{results:?}");
+    }
+    let local = Limiter::local(Quota::per_second(10));
+    local.close().await;
+    assert_eq!(local.until_ready("api").await, Ok(()));
 }
