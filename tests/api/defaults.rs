@@ -336,9 +336,10 @@ async fn wait_that_times_out_at_its_owner_is_no_refusal_in_the_stats() {
 
 #[tokio::test(start_paused = true)]
 async fn failover_whose_fallback_fails_closed_refuses_while_both_are_unreachable() {
-    for (on_timeout, expected) in [(OnTimeout::Refuse, 503), (OnTimeout::Fail, 503), (OnTimeout::Decide, 200)] {
+    let policies = [(OnTimeout::Refuse, [503, 429]), (OnTimeout::Fail, [503, 503]), (OnTimeout::Decide, [200, 200])];
+    for (on_timeout, expected) in policies {
         // The first timeout ends before that of the fallback, and the second one after it.
-        for timeout in [MS(50), MS(5_000)] {
+        for (timeout, expected) in [MS(50), MS(5_000)].into_iter().zip(expected) {
             let network = network();
             let (nodes, hosts) = cluster(&network).await;
             let [fallback, ..] = nodes.each_ref().map(|node| node.default_scope().exact().on_timeout(on_timeout));
