@@ -3,7 +3,7 @@
 use crate::{
     bucket::Decision,
     limiter::{OwnerTimeout, check::try_admit_all},
-    rate_limiter::{Admitted, Consumed, RefundGuard},
+    rate_limiter::{Consumed, RefundGuard},
 };
 
 use super::waiter::{Each, Need};
@@ -38,12 +38,7 @@ pub(super) async fn try_admit_with_owners(needs: &[Need<'_>]) -> Result<Each<Dec
         if !decisions[at].allowed {
             return Ok(decisions);
         }
-        if !decisions[at].exempt {
-            let admitted = Admitted::new(handle, decisions[at]);
-            let consumed =
-                Consumed { limiter: handle.clone(), key: key.into(), permits: cost, admitted, confirms: false };
-            refunds.push(RefundGuard::new(vec![consumed]));
-        }
+        refunds.push(RefundGuard::new(Vec::from_iter(Consumed::of(handle.clone(), key.into(), cost, decisions[at]))));
     }
     let rest = Vec::from_iter(approximate.iter().map(|at| needs[*at]));
     for (at, decision) in approximate.into_iter().zip(try_admit_all(needs[0].scope.shared(), &rest)) {

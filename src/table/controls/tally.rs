@@ -1,4 +1,4 @@
-//! Counts of a scope's requests by outcome.
+//! Counts of a scope's requests by outcome, and the sum of its settled costs.
 
 use std::{
     cell::Cell,
@@ -8,7 +8,10 @@ use std::{
     },
 };
 
-use crate::bucket::Decision;
+use crate::{
+    bucket::{Decision, Quota},
+    stripes::stripe,
+};
 
 /// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,10 +59,10 @@ impl From<&Decision> for Outcome {
 const OWNED: usize = 8;
 const STRIPES: usize = 2 * OWNED;
 
-/// One set of counters, on a cache line of its own.
+/// One counter for each outcome, and one for the settled costs, on a cache line of its own.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Stripe([AtomicU64; Outcome::ALL.len()]);
+struct Stripe([AtomicU64; Outcome::ALL.len()], AtomicU64);
 
 /// The requests of one scope, counted by outcome.
 #[derive(Debug, Default)]
@@ -75,7 +78,9 @@ impl Tally {
         let outcome = outcome.into();
         match self.stripes.get(stripe).filter(|_| stripe < OWNED) {
             // Relaxed ordering is enough: no other memory depends on a count.
-            Some(Stripe(counts)) => counts[outcome as usize].store(counts[outcome as usize].load(Relaxed) + 1, Relaxed),
+            Some(Stripe(counts, _)) => {
+                counts[outcome as usize].store(counts[outcome as usize].load(Relaxed) + 1, Relaxed);
+            }
             None => self.count_atomically(outcome),
         }
     }
@@ -86,12 +91,22 @@ impl Tally {
             // A thread that is exiting cannot claim a stripe any more.
             STRIPE.set(CLAIM.try_with(|claim| claim.0).unwrap_or(OWNED));
         }
-        if let Some(Stripe(counts)) = self.stripes.get(STRIPE.get()) {
+        if let Some(Stripe(counts, _)) = self.stripes.get(STRIPE.get()) {
             counts[outcome as usize].fetch_add(1, Relaxed);
         }
     }
 
-    /// Sets all counts to zero. A thread that counts at the same time may keep its count.
+    /// Adds the final cost of a reservation. No quota is larger than the cap, and a cost of 64 bits would wrap the sum.
+    pub fn add_settled_cost(&self, cost: u64) {
+        self.stripes[stripe()].1.fetch_add(cost.min(Quota::MAX_BURST), Relaxed);
+    }
+
+    /// Returns the sum of the settled costs so far.
+    pub fn settled_cost(&self) -> u64 {
+        self.stripes.iter().map(|stripe| stripe.1.load(Relaxed)).fold(0, u64::wrapping_add)
+    }
+
+    /// Sets the counts of all outcomes to zero. A thread that counts at the same time may keep its count.
     pub(in crate::table) fn clear(&self) {
         self.stripes.iter().flat_map(|stripe| &stripe.0).for_each(|count| count.store(0, Relaxed));
     }

@@ -7,35 +7,14 @@
 //! store.
 
 use std::{
-    cell::Cell,
     fmt,
     ops::Deref,
-    sync::{
-        Arc, OnceLock, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, OnceLock, PoisonError},
 };
 
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 
-/// As many as a [`ShardedLock`] has. Further threads share them.
-const STRIPES: usize = 8;
-
-thread_local! {
-    /// The result of [`stripe`]; before the first call, a number that no stripe has.
-    static STRIPE: Cell<usize> = const { Cell::new(STRIPES) };
-}
-
-/// Returns this thread's stripe. Threads get the stripes in turn.
-#[inline]
-fn stripe() -> usize {
-    /// Guards no data, so `Relaxed` is enough.
-    static THREADS: AtomicUsize = AtomicUsize::new(0);
-    if STRIPE.get() == STRIPES {
-        STRIPE.set(THREADS.fetch_add(1, Relaxed) % STRIPES);
-    }
-    STRIPE.get()
-}
+use crate::stripes::{STRIPES, known_stripe, stripe};
 
 /// An [`Arc`] with a reference count for each stripe. The value is dropped with the last clone.
 ///
@@ -119,7 +98,7 @@ impl<P: Clone> From<P> for Striped<P> {
 impl<P: Clone> Clone for Striped<P> {
     #[inline]
     fn clone(&self) -> Self {
-        Self(Arc::clone(if self.0.stripe == STRIPE.get() { &self.0 } else { self.0.of_this_thread() }))
+        Self(Arc::clone(if self.0.stripe == known_stripe() { &self.0 } else { self.0.of_this_thread() }))
     }
 }
 
