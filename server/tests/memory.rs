@@ -11,12 +11,11 @@ use std::{
 use peerlimit_server::proto;
 use serde_json::json;
 use tonic::Code;
-use yaml_rust2::YamlLoader;
 
 use crate::{
     customers::customers,
     grpc::{Client, PREFACE, code, frame, framed},
-    support::{Folder, PATIENCE, Server, program, program_after, yearly},
+    support::{Folder, PATIENCE, Server, program, program_after, sidecar_manifest, yearly},
 };
 
 const KIB: usize = 1 << 10;
@@ -235,12 +234,12 @@ fn large_header_fields_follow_the_sizing_rule() {
 
 #[test]
 fn the_sidecar_follows_the_sizing_rule() {
-    let documents = YamlLoader::load_from_str(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap();
+    let documents = sidecar_manifest();
     let sidecar = &documents[1]["spec"]["template"]["spec"]["initContainers"][0];
     let mib = |text: &str| text.trim_end_matches(['M', 'i', 'B']).parse::<usize>().unwrap() * MIB;
-    let mut arguments = sidecar["args"].as_vec().unwrap().iter();
+    let mut arguments = sidecar["args"].as_array().unwrap().iter();
     let max_memory = arguments.find_map(|it| it.as_str()?.strip_prefix("--max-memory=")).unwrap();
-    let mut variables = sidecar["env"].as_vec().unwrap().iter();
+    let mut variables = sidecar["env"].as_array().unwrap().iter();
     let threads = variables.find(|it| it["name"].as_str() == Some("TOKIO_WORKER_THREADS")).unwrap()["value"].as_str();
     let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200) + 4 * 5_000 * SERIES;
     assert!(mib(sidecar["resources"]["limits"]["memory"].as_str().unwrap()) >= needed);

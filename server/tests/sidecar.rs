@@ -2,16 +2,14 @@
 
 use std::net::UdpSocket;
 
-use yaml_rust2::YamlLoader;
-
 use crate::{
     client::get,
-    support::{Folder, Server, http, program},
+    support::{Folder, Server, http, program, sidecar_manifest},
 };
 
 #[test]
 fn sidecar_starts_with_the_arguments_of_its_manifest() {
-    let documents = YamlLoader::load_from_str(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap();
+    let documents = sidecar_manifest();
     let sidecar = &documents[1]["spec"]["template"]["spec"]["initContainers"][0];
     let folder = Folder::new();
     folder.write("rules/web.yaml", documents[0]["data"]["web.yaml"].as_str().unwrap());
@@ -21,7 +19,7 @@ fn sidecar_starts_with_the_arguments_of_its_manifest() {
 
     let mut command = program();
     command.env("PEERLIMIT_NAME_SERVERS", name_server.local_addr().unwrap().to_string());
-    for argument in sidecar["args"].as_vec().unwrap() {
+    for argument in sidecar["args"].as_array().unwrap() {
         let changes = [
             ("--gossip=[$(POD_IP)]:7946", "--gossip=[127.0.0.1]:0"),
             ("$(POD_IP)", "127.0.0.1"),
@@ -47,7 +45,7 @@ fn sidecar_starts_with_the_arguments_of_its_manifest() {
 
 #[test]
 fn network_policy_follows_the_port_of_the_proxy() {
-    let documents = YamlLoader::load_from_str(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap();
+    let documents = sidecar_manifest();
     let name = documents[1]["spec"]["template"]["spec"]["containers"][0]["ports"][0]["name"].as_str().unwrap();
     assert_eq!(documents[3]["spec"]["ingress"][0]["ports"][0]["port"].as_str(), Some(name));
 }

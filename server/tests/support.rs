@@ -260,3 +260,8 @@ pub(crate) fn http(address: SocketAddr, method: &str, path: &str, body: &str) ->
     let reply = crate::client::send(address, method, path, &[&format!("content-length: {}", body.len())], body);
     (reply.status, reply.body)
 }
+
+/// Returns the documents of the example for a sidecar in Kubernetes.
+pub(crate) fn sidecar_manifest() -> Vec<serde_json::Value> {
+    serde_saphyr::from_multiple(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap()
+}

@@ -1,23 +1,21 @@
 //! YAML as a tree of text, with line numbers. Settings and the server's rules are read from this tree.
 //!
-//! The loader of `yaml_rust2` expands aliases without a bound, and guesses types, which turns the value `1.10` into
-//! `1.1`. So this module builds the tree from the parser's events.
+//! Ready-made loaders guess types, which turns the value `1.10` into `1.1`, or keep no lines. So this module builds the
+//! tree from the parser's events.
 
 use std::{
-    cell::Cell,
     collections::{HashMap, hash_map::Entry},
     rc::Rc,
 };
 
-use yaml_rust2::{
-    parser::{Event, Parser, Tag},
-    scanner::{Marker, Scanner, TScalarStyle, Token, TokenType},
-};
+use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, Span, StrInput, Tag};
 
 /// What aliases may expand to, in bytes. Without a bound, a few lines could expand to gigabytes.
 const MAX_EXPANSION: usize = 8 << 20;
 /// What a node counts towards [`MAX_EXPANSION`] besides its text.
 const NODE_SIZE: usize = 16;
+/// The longest name of a field, in characters. YAML's own bound of 1,024 is too short for a bearer token.
+const MAX_NAME: usize = 64 << 10;
 /// The standard tags, as in `!!str`. A generator may write them, and they leave the text as it is.
 const TAGS: [&str; 9] = ["str", "int", "float", "bool", "null", "timestamp", "seq", "map", "merge"];
 
@@ -121,33 +119,28 @@ fn error(at: Marker, cause: impl Into<String>) -> Error {
 ///
 /// Returns the first fault of the file.
 pub fn parse(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Document, Error> {
-    // The parser would take a zero byte for the end of the file, and drop the rest.
-    if let Some((before, _)) = text.split_once('\0') {
-        let line = before.rsplit('\n').next().unwrap_or_default();
-        let cause = Cause::Other("the file contains a zero byte; save it as UTF-8".to_owned());
-        return Err(Error { line: before.split('\n').count(), column: line.chars().count() + 1, cause });
-    }
-    let ahead = &Cell::new(0);
-    let mut chars = text.chars().take_while(|char| {
-        ahead.set(ahead.get() + usize::from(matches!(char, ',' | ':' | '[' | '{' | '?' | '!' | '&' | '*')));
-        ahead.get() <= schema.max_nodes
-    });
-    let parser = Parser::new(&mut chars as &mut dyn Iterator<Item = char>);
+    // Other crates may enable the parser's feature `comments`.
+    let options = granit_parser::options! { emit_comments: false, simple_key_max_lookahead: MAX_NAME };
+    let parser = Parser::new_from_str_with_options(text, options);
     let (anchors, ambiguous) = Default::default();
-    let mut tree = Tree { text, parser, ahead, schema, anchors, nodes: 0, tags: 0, expanded, ambiguous };
+    let mut tree = Tree { parser, schema, anchors, nodes: 0, expanded, ambiguous };
     let mut root = None;
     loop {
         match tree.next()? {
-            (Event::StreamEnd, _) => return Ok(Document { root, ambiguous: tree.ambiguous }),
-            (Event::StreamStart | Event::DocumentStart | Event::DocumentEnd, _) => {}
-            (event, at) => {
-                let node = tree.node(event, at, 0, &mut Extent::default())?;
+            (Event::StreamEnd { .. }, _) => return Ok(Document { root, ambiguous: tree.ambiguous }),
+            (Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. }, _) => {}
+            (event, span) => {
+                let node = tree.node(event, span, 0, &mut Extent::default())?;
                 if !matches!(node.value, Value::Null) && root.replace(node).is_some() {
-                    return Err(Cause::SecondDocument.at(at));
+                    return Err(Cause::SecondDocument.at(span.start));
                 }
             }
         }
     }
+}
+
+fn is_standard(tag: &Tag) -> bool {
+    tag.suffix_in_namespace("tag:yaml.org,2002:").is_some_and(|name| TAGS.contains(&&*name))
 }
 
 /// Unlike a shared slice, the result lets its last holder free the items one by one.
@@ -172,91 +165,80 @@ impl Extent {
 }
 
 struct Tree<'a> {
-    text: &'a str,
-    parser: Parser<&'a mut dyn Iterator<Item = char>>,
-    /// About how many nodes the parser has read since its last event. It holds a whole bracket that might be a name.
-    ahead: &'a Cell<usize>,
+    parser: Parser<'a, StrInput<'a>>,
     schema: &'a Schema,
     anchors: HashMap<usize, (Node, Extent)>,
     nodes: usize,
-    tags: usize,
     expanded: &'a mut usize,
     ambiguous: Vec<Field>,
 }
 
-impl Tree<'_> {
-    fn next(&mut self) -> Result<(Event, Marker), Error> {
-        let next = self.parser.next_token();
-        if self.ahead.take() > self.schema.max_nodes {
-            return Err(self.too_many(next.map_or_else(|error| *error.marker(), |(_, at)| at)));
-        }
-        next.map_err(|error| Cause::Syntax(error.info().to_owned()).at(*error.marker()))
+impl<'a> Tree<'a> {
+    fn next(&mut self) -> Result<(Event<'a>, Span), Error> {
+        let next = self.parser.next().unwrap_or_else(|| unreachable!("reading stops at the end or at an error"));
+        next.map_err(|fault| match (fault.kind(), *fault.marker()) {
+            (ErrorKind::RecursionLimitExceeded, at) => self.too_deep(at),
+            (ErrorKind::UnexpectedCharacter { character: '\0' }, at) => {
+                error(at, "the file contains a zero byte; save it as UTF-8")
+            }
+            (ErrorKind::FlowMappingValueAdjacentCollection, at) => error(at, "a space must follow the colon"),
+            (_, at) => Cause::Syntax(fault.info()).at(at),
+        })
     }
 
-    fn too_many(&self, at: Marker) -> Error {
-        error(at, format!("more than {} names and values", self.schema.max_nodes))
+    fn too_deep(&self, at: Marker) -> Error {
+        error(at, format!("more than {} levels of lists and mappings", self.schema.max_depth))
     }
 
     /// Returns the node that begins with `event`, and adds it to the extent of its parent.
-    fn node(&mut self, event: Event, at: Marker, depth: usize, parent: &mut Extent) -> Result<Node, Error> {
+    fn node(&mut self, event: Event<'_>, span: Span, depth: usize, parent: &mut Extent) -> Result<Node, Error> {
         let Schema { max_depth, max_nodes, .. } = *self.schema;
-        let too_deep = || error(at, format!("more than {max_depth} levels of lists and mappings"));
+        let at = span.start;
         self.nodes += 1;
         if self.nodes > max_nodes {
-            return Err(self.too_many(at));
+            return Err(error(at, format!("more than {max_nodes} names and values")));
         }
-        if let Event::Scalar(.., Some(tag)) | Event::SequenceStart(_, Some(tag)) | Event::MappingStart(_, Some(tag)) =
-            &event
-        {
-            self.check_tag(tag, at)?;
+        // YAML takes a tag such as `!GET` away from the value. On a mapping, a tag only names a generator's class.
+        if !matches!(event, Event::MappingStart { .. }) && event.tag().is_some_and(|tag| !is_standard(tag)) {
+            let cause = "`!` begins a YAML tag, and negates nothing; if it is part of the text, put the text in quotes";
+            return Err(error(span.tag_start().unwrap_or(at), cause));
         }
+        let anchor = event.anchor_id();
         let mut extent = Extent { size: NODE_SIZE, height: 1 };
-        let (value, anchor) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                extent = Extent { size: NODE_SIZE + text.len(), height: 0 };
-                let may_be_null = tag.is_none_or(|tag| tag.suffix == "null");
-                (self.scalar(&text, style, may_be_null).map_err(|cause| error(at, cause))?, anchor)
+        let value = match event {
+            Event::Scalar { value, style, tag, .. } => {
+                extent = Extent { size: NODE_SIZE + value.len(), height: 0 };
+                let may_be_null = tag.is_none_or(|tag| tag.is_yaml_core_schema_tag("null"));
+                self.scalar(&value, style, may_be_null).map_err(|cause| error(at, cause))?
             }
-            Event::Alias(anchor) => {
-                let found = self.anchors.get(&anchor);
+            Event::Alias { anchor_id, .. } => {
+                let found = self.anchors.get(&anchor_id);
                 let (node, extent) = found.ok_or_else(|| error(at, "an alias inside its own anchor"))?;
                 *self.expanded += extent.size;
                 if *self.expanded > MAX_EXPANSION {
                     return Err(error(at, format!("aliases expand to more than {} MiB", MAX_EXPANSION >> 20)));
                 }
                 parent.add_child(*extent);
-                return if depth + extent.height > max_depth { Err(too_deep()) } else { Ok(node.clone()) };
+                return if depth + extent.height > max_depth { Err(self.too_deep(at)) } else { Ok(node.clone()) };
             }
-            _ if depth == max_depth => return Err(too_deep()),
-            Event::SequenceStart(anchor, _) => (Value::List(shared(self.list(depth + 1, &mut extent)?)), anchor),
-            Event::MappingStart(anchor, _) => (Value::Map(shared(self.map(depth + 1, &mut extent)?)), anchor),
+            _ if depth == max_depth => return Err(self.too_deep(at)),
+            Event::SequenceStart { .. } => Value::List(shared(self.list(depth + 1, &mut extent)?)),
+            Event::MappingStart { .. } => Value::Map(shared(self.map(depth + 1, &mut extent)?)),
             _ => return Err(Cause::Syntax("expected a value".to_owned()).at(at)),
         };
         let node = Node { line: at.line(), value };
-        if anchor != 0 {
+        if let Some(anchor) = anchor {
             self.anchors.insert(anchor, (node.clone(), extent));
         }
         parent.add_child(extent);
         Ok(node)
     }
 
-    /// Rejects a tag such as `!GET`, which YAML takes away from the value.
-    fn check_tag(&mut self, tag: &Tag, node: Marker) -> Result<(), Error> {
-        if tag.handle == "tag:yaml.org,2002:" && TAGS.contains(&&*tag.suffix) {
-            self.tags += 1;
-            return Ok(());
-        }
-        // An empty node has the place of whatever follows it, so only the scanner knows the line of the tag.
-        let mut tags = Scanner::new(self.text.chars()).filter(|Token(_, kind)| matches!(kind, TokenType::Tag(..)));
-        let at = tags.nth(self.tags).map_or(node, |Token(at, _)| at);
-        Err(error(at, "`!` begins a YAML tag, and negates nothing; if it is part of the text, put the text in quotes"))
-    }
-
-    fn scalar(&self, text: &str, style: TScalarStyle, may_be_null: bool) -> Result<Value, String> {
+    fn scalar(&self, text: &str, style: ScalarStyle, may_be_null: bool) -> Result<Value, String> {
         let style = match style {
-            TScalarStyle::Plain => Style::Plain,
-            TScalarStyle::SingleQuoted | TScalarStyle::DoubleQuoted => Style::Quoted,
-            TScalarStyle::Literal | TScalarStyle::Folded => Style::Block,
+            ScalarStyle::SingleQuoted { .. } | ScalarStyle::DoubleQuoted { .. } => Style::Quoted,
+            ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. } => Style::Block,
+            _ => Style::Plain,
         };
         if style == Style::Plain && may_be_null && self.schema.nulls.contains(&text) {
             return Ok(Value::Null);
@@ -275,8 +257,8 @@ impl Tree<'_> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(items),
-                (event, at) => items.push(self.node(event, at, depth, extent)?),
+                (Event::SequenceEnd { .. }, _) => return Ok(items),
+                (event, span) => items.push(self.node(event, span, depth, extent)?),
             }
         }
     }
@@ -287,13 +269,14 @@ impl Tree<'_> {
         // Each mapping to merge, with its place and the number of fields before its `<<`.
         let mut merged = Vec::new();
         loop {
-            let (event, at) = self.next()?;
+            let (event, span) = self.next()?;
+            let at = span.start;
             let is_merge = match &event {
-                Event::MappingEnd => break,
-                Event::Scalar(text, TScalarStyle::Plain, ..) => text == "<<",
+                Event::MappingEnd { .. } => break,
+                Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } => value == "<<",
                 _ => false,
             };
-            let Value::Text(name) = self.node(event, at, depth, extent)?.value else {
+            let Value::Text(name) = self.node(event, span, depth, extent)?.value else {
                 return Err(error(at, "the name of a field must be text; put it in quotes"));
             };
             let (event, start) = self.next()?;
