@@ -1,5 +1,6 @@
 //! Starts and stops the programs that users copy, as a platform does: without an input, and with signals.
 
+mod forms;
 mod host;
 mod run;
 
