@@ -12,6 +12,7 @@
 
 mod admission_by_peek;
 mod conformance;
+mod default_timeouts;
 mod failover;
 mod headers;
 mod honest_clients;

@@ -24,7 +24,7 @@ pub enum MemcachedError {
     Timeout {
         /// The server, as it was given to the builder.
         server: Arc<str>,
-        /// The value of [`Builder::timeout`](super::Builder::timeout).
+        /// The [timeout](super::Builder::timeout) of this call.
         timeout: Duration,
     },
     /// The connection was lost before the answer arrived, or the client closed it because an answer was malformed or

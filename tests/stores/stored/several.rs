@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Configured, Limiter, ManualClock, OnTimeout, RateLimiter as _, Reason, Rules, stores::redis::Redis};
+use peerlimit::{Configured, Limiter, ManualClock, OnTimeout, Reason, Rules, stores::redis::Redis};
 use peerlimit_testkit::{
     http::send_under_both,
     log::Log,
