@@ -20,16 +20,25 @@ pub(super) const MAX_DEPTH: usize = 16;
 #[derive(Clone, Default)]
 pub(super) struct Table {
     pub(super) entries: Vec<(String, Node)>,
+    /// Empty until the first call of [`entry`](Self::entry), because nothing searches the large tables of keys.
     positions: HashMap<String, usize>,
 }
 
 impl Table {
+    /// The names must all be different.
+    pub(super) fn new(entries: Vec<(String, Node)>) -> Self {
+        Self { entries, positions: HashMap::new() }
+    }
+
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.positions.contains_key(name)
+        self.entries.iter().any(|(other, _)| other == name)
     }
 
     /// Returns the node with the given name, and creates it if it is missing.
     pub(super) fn entry(&mut self, name: &str) -> &mut Node {
+        if self.positions.is_empty() {
+            self.positions.extend(self.entries.iter().map(|(name, _)| name.clone()).zip(0..));
+        }
         let position = *self.positions.entry(name.to_owned()).or_insert_with(|| {
             self.entries.push((name.to_owned(), Node::Empty));
             self.entries.len() - 1

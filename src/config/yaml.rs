@@ -62,7 +62,7 @@ pub enum Style {
 pub struct Schema {
     /// The most levels of lists and mappings.
     pub max_depth: usize,
-    /// The most names, values, lists and mappings.
+    /// The most names, values, lists and mappings. An anchor counts as a name.
     pub max_nodes: usize,
     /// The texts that mean no value, unless they are in quotes.
     pub nulls: &'static [&'static str],
@@ -194,7 +194,8 @@ impl<'a> Tree<'a> {
     fn node(&mut self, event: Event<'_>, span: Span, depth: usize, parent: &mut Extent) -> Result<Node, Error> {
         let Schema { max_depth, max_nodes, .. } = *self.schema;
         let at = span.start;
-        self.nodes += 1;
+        let anchor = event.anchor_id();
+        self.nodes += 1 + usize::from(anchor.is_some());
         if self.nodes > max_nodes {
             return Err(error(at, format!("more than {max_nodes} names and values")));
         }
@@ -203,7 +204,6 @@ impl<'a> Tree<'a> {
             let cause = "`!` begins a YAML tag, and negates nothing; if it is part of the text, put the text in quotes";
             return Err(error(span.tag_start().unwrap_or(at), cause));
         }
-        let anchor = event.anchor_id();
         let mut extent = Extent { size: NODE_SIZE, height: 1 };
         let value = match event {
             Event::Scalar { value, style, tag, .. } => {

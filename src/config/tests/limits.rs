@@ -1,7 +1,7 @@
 //! The size limits of files and values.
 
 use super::{
-    super::{formats::MAX_FILE, tree::MAX_VALUE},
+    super::{formats::MAX_FILE, tree::MAX_VALUE, yaml},
     *,
 };
 
@@ -54,4 +54,27 @@ fn aliases_cannot_multiply_a_file() {
     let level = |level: usize| format!("a{}: &a{} [{}]\n", level + 1, level + 1, format!("*a{level},").repeat(10));
     let text = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
     assert_refused(Config::from_yaml(&text), "expand to more than 8 MiB");
+}
+
+#[test]
+#[ignore = "takes seconds"]
+fn small_values_and_tables_cannot_multiply_a_file() {
+    let paths = |count, line: fn(usize) -> String| (0..count).map(line).collect::<String>();
+    for text in [
+        format!("peers = [{}]", "1,".repeat(5_900_000)),
+        format!("peers = [{}]", "{a=[]},".repeat(400_000)),
+        paths(60_000, |number| format!("k{number}{} = 1\n", ".a".repeat(14))),
+    ] {
+        assert_refused(Config::from_toml(&text), "more than 13000000 tokens");
+    }
+    let text = paths(10_000, |number| format!("k{number}{}: 1\n", ".a".repeat(14)));
+    assert_refused(Config::from_yaml(&text), "more than 100000 tables");
+}
+
+#[test]
+fn anchors_count_as_names() {
+    let schema = yaml::Schema { max_depth: 2, max_nodes: 4, nulls: &[], text: |text, _| Ok(text) };
+    let fault = |text| yaml::parse(text, &schema, &mut 0).err().map(|error| error.cause.to_string());
+    assert_eq!(fault("[a, b, c]"), None);
+    assert_eq!(fault("[a, b, &c c]").as_deref(), Some("more than 4 names and values"));
 }
