@@ -8,6 +8,8 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
+mod customers;
+mod metered;
 mod plan;
 
 use std::{
@@ -60,6 +62,9 @@ fn main() {
     }
     if options.selects("paid plan") {
         plan::run(&options, (calls / SLICES).max(CLIENTS));
+    }
+    if options.selects("metered") {
+        metered::run(&options, (calls / SLICES).max(CLIENTS));
     }
 }
 

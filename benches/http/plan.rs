@@ -1,14 +1,7 @@
 //! The layer of the guide's paid plan, beside two layers of `tower_governor`, which have no plans or months.
 
-use std::{
-    pin::pin,
-    sync::Barrier,
-    task::{Context, Poll, Waker},
-    thread,
-};
-
 use axum::{Router, body::Body, routing::get};
-use http::{Request, StatusCode};
+use http::Request;
 use peerlimit::{
     Limiter,
     http::{HeaderStyle, RateLimitLayer},
@@ -19,11 +12,10 @@ use peerlimit_benches::{
     plan::{Customer, Plans},
     rounds::{Contestant, interleave},
 };
-use tokio::runtime::{Builder, Handle};
-use tower::ServiceExt as _;
+use tokio::runtime::Builder;
 use tower_governor::{GovernorError, GovernorLayer, governor::GovernorConfigBuilder, key_extractor::KeyExtractor};
 
-use crate::{AMPLE, BURST, CLIENTS, SLICES, nanos};
+use crate::{AMPLE, BURST, SLICES, customers::measure};
 
 #[derive(Clone)]
 struct ById;
@@ -58,9 +50,9 @@ pub fn run(options: &Options, calls: usize) {
     let routers = routers.map(|router| router.with_state(()));
     for threads in [1, 2] {
         let runtime = runtime.handle();
-        let mut contestants = routers
-            .each_ref()
-            .map(|router| -> Contestant<'_, f64> { Box::new(move || measure(router, runtime, threads, calls)) });
+        let mut contestants = routers.each_ref().map(|router| -> Contestant<'_, f64> {
+            Box::new(move || measure(router, Body::empty, runtime, threads, calls))
+        });
         let measured = interleave(options.rounds() * SLICES / 2, &mut contestants);
         let median = |contestant| measured.median(contestant, |nanos| *nanos);
         println!("ns per request under a paid plan, on each of {threads} threads; without a limit {:.0} ns", median(0));
@@ -70,33 +62,4 @@ pub fn run(options: &Options, calls: usize) {
             println!("{name:13} | {:9.0} | {:19.0} | {ratio:.2}", median(ours), median(theirs));
         }
     }
-}
-
-/// Returns the mean nanoseconds of a request. All threads serve the same customers, in different orders.
-fn measure(router: &Router, runtime: &Handle, threads: usize, calls: usize) -> f64 {
-    let start = Barrier::new(threads);
-    let serve = |thread: usize| {
-        let mut router = router.clone();
-        let request = |number: usize| {
-            let customer = Customer::pro(number * (1 + 6 * thread) % CLIENTS);
-            Request::builder().extension(customer).body(Body::empty()).expect("a valid request")
-        };
-        let _runtime = runtime.enter();
-        let mut ask = |request: Request<Body>| {
-            let mut call = pin!((&mut router).oneshot(request));
-            let Ok(response) = match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(result) => result,
-                // A request asks its owner if another thread holds its share.
-                Poll::Pending => runtime.block_on(call),
-            };
-            assert_eq!(response.status(), StatusCode::OK);
-        };
-        (0..CLIENTS).map(request).for_each(&mut ask);
-        start.wait();
-        nanos(calls, request, ask)
-    };
-    thread::scope(|scope| {
-        let running: Vec<_> = (0..threads).map(|thread| scope.spawn(move || serve(thread))).collect();
-        running.into_iter().map(|thread| thread.join().expect("no panic")).sum::<f64>() / threads as f64
-    })
 }

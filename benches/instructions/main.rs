@@ -24,9 +24,10 @@ use peerlimit::{
 use peerlimit_benches::{
     futures::now,
     keys::{CUSTOMERS, names, start_of},
-    nodes,
+    metered, nodes,
+    plan::Customer,
 };
-use tower::{Layer as _, ServiceExt as _, service_fn};
+use tower::{Layer as _, Service as _, ServiceExt as _, service_fn};
 
 /// The number of keys: enough to spread requests across the table, while keeping the table small.
 const KEYS: usize = 1_000;
@@ -42,7 +43,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 31] = [
+const CASES: [(&str, Case); 33] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -81,6 +82,8 @@ const CASES: [(&str, Case); 31] = [
     ("two-in-check-all", |_, decisions| plan::check_all(decisions)),
     ("two-in-layer", |_, decisions| plan::from_extension(decisions)),
     ("two-resolved", |_, decisions| plan::resolve(decisions)),
+    ("add-cost", |_, decisions| add_cost(decisions)),
+    ("metered", |_, decisions| metered_request(decisions)),
 ];
 
 fn main() {
@@ -212,6 +215,31 @@ fn layer(styles: &[HeaderStyle], decisions: usize) -> usize {
     repeat(&[()], decisions, |()| {
         let Ok(response) = now((&mut *service.borrow_mut()).oneshot(black_box(Request::new(()))));
         black_box(response).status() == StatusCode::OK
+    })
+}
+
+/// Adds to the cost of one open reservation.
+fn add_cost(decisions: usize) -> usize {
+    with_node(|node| {
+        let tokens = Configured::from(node.scope("tokens", MONTH));
+        let (decision, reservation) = now(tokens.meter("ann", metered::MAXIMUM)).expect("no owner");
+        assert!(decision.allowed);
+        repeat(&[()], decisions, |()| {
+            black_box(&reservation).add_cost(black_box(1));
+            true
+        })
+    })
+}
+
+/// Creates requests, and sends them through a metered layer. Each holds the maximum, and gets a part of it back.
+fn metered_request(decisions: usize) -> usize {
+    with_node(|node| {
+        let service = RefCell::new(metered::service(node, true));
+        repeat(&Vec::from_iter((0..KEYS).map(Customer::pro)), decisions, |customer| {
+            let request = Request::builder().extension(*customer).body(()).expect("a valid request");
+            let Ok(response) = now(service.borrow_mut().call(black_box(request)));
+            black_box(response).status() == StatusCode::OK
+        })
     })
 }
 
