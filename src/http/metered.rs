@@ -6,7 +6,10 @@ use std::{
 };
 
 use bytes::Buf as _;
-use http::{Method, header::CONTENT_ENCODING};
+use http::{
+    Method,
+    header::{CONTENT_ENCODING, CONTENT_LENGTH},
+};
 use http_body::Body;
 
 use crate::reservation::Reservation;
@@ -24,24 +27,34 @@ pub(super) struct Metered {
     is_for_preflight: bool,
     /// How many more bytes the body needs to have any content.
     lacking_bytes: usize,
+    /// What remains of `Content-Length`. hyper drops a body of that length without polling its end.
+    unsent_bytes: Option<u64>,
 }
 
 impl Metered {
     pub(super) fn new(reservation: Reservation, method: &Method, is_for_preflight: bool) -> Self {
-        Self { reservation, expects_cost: method != Method::HEAD, is_for_preflight, lacking_bytes: 1 }
+        Self {
+            reservation,
+            expects_cost: method != Method::HEAD,
+            is_for_preflight,
+            lacking_bytes: 1,
+            unsent_bytes: None,
+        }
     }
 
-    /// Judges the head of the response. Returns `None` unless the handler has kept the reservation for its body.
+    /// Judges the head of the response. Returns `None` if the body needs no watching.
     pub(super) fn on_head(mut self, head: ResponseHead<'_>) -> Option<Self> {
         let is_preflight = self.is_for_preflight && head.answers_preflight();
         self.expects_cost &= !is_preflight && (head.is_success() || head.status().is_informational());
-        if self.reservation.is_last_clone() {
+        // A handler that has added its cost after the last close must not deliver its answer either.
+        if self.reservation.is_last_clone() && !self.reservation.has_uncharged_cost() {
             self.on_success();
             return None;
         }
         if head.headers().contains_key(CONTENT_ENCODING) {
             self.lacking_bytes += EMPTY_IF_ENCODED;
         }
+        self.unsent_bytes = head.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         Some(self)
     }
 
@@ -62,7 +75,8 @@ impl Metered {
         let is_complete = match &frame {
             Some(Ok(frame)) if let Some(data) = frame.data_ref() => {
                 self.lacking_bytes = self.lacking_bytes.saturating_sub(data.remaining());
-                body.is_end_stream()
+                self.unsent_bytes = self.unsent_bytes.map(|bytes| bytes.saturating_sub(data.remaining() as u64));
+                body.is_end_stream() || self.unsent_bytes == Some(0)
             }
             Some(Ok(frame)) => frame.trailers_ref().and_then(grpc::status).is_none_or(|code| code == 0),
             Some(Err(_)) => false,
