@@ -46,6 +46,13 @@ impl Home {
 #[derive(Debug)]
 pub struct Settling(pub(super) Vec<JoinHandle<()>>);
 
+impl Settling {
+    /// Returns whether there is no task to wait for.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl Future for Settling {
     type Output = ();
 
