@@ -16,6 +16,7 @@ mod grpc;
 mod keys;
 mod lockouts;
 mod max_retry_after;
+mod metered;
 mod migration;
 mod reasons;
 mod refund_recipes;

@@ -20,6 +20,7 @@ mod hosts;
 mod in_flight_layer;
 mod layer_logs;
 mod logs;
+mod metered;
 mod metrics;
 mod panics;
 mod rules;

@@ -6,8 +6,13 @@ use std::{
 };
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use peerlimit::{Limiter, ManualClock, Quota, Rules, StaticDiscoverer};
+use peerlimit::{
+    Configured, DynRateLimiter, Limiter, ManualClock, Quota, Rules, StaticDiscoverer,
+    http::{ByResponse, RateLimitLayer, key},
+};
 use peerlimit_testkit::{
+    gateway::{self, Gateway},
+    http::{Store, behind, request, send},
     process::{in_own_process_on, own_address},
     virtual_net::{lone_node, network},
     wait_async::eventually,
@@ -408,4 +413,63 @@ fn starved_gossip_task_shows_in_log_health_and_metrics() {
         let problem = "overloaded (cpu), so keys may exceed their quota: give the process more CPU";
         assert!(first.health().to_string().contains(problem));
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_final_cost_of_a_reservation_is_counted_once() {
+    let limiter = Limiter::local(gateway::QUOTA);
+    let scope = limiter.scope("tokens", gateway::QUOTA);
+    scope.exempt("vip");
+    let (handle, mut recorded) = (Configured::from(scope.clone()), Recorded::new());
+    let mut before = 0;
+    let mut settled = || {
+        let total = recorded.of(&limiter).value("peerlimit_settled_cost_total{node=local,scope=tokens}") as u64;
+        total - std::mem::replace(&mut before, total)
+    };
+
+    for key in ["ann", "vip"] {
+        let (_, metered) = handle.meter(key, 500).await.unwrap();
+        metered.add_cost(40);
+        assert_eq!(settled(), 0, "the reservation is open");
+        drop(metered);
+        assert_eq!(settled(), 40, "{key}");
+
+        let (_, estimated) = handle.reserve(key, 500).await.unwrap();
+        estimated.settle(120).await;
+        estimated.settle(7).await;
+        drop(estimated);
+        assert_eq!(settled(), 120, "{key}");
+    }
+    drop(handle.reserve("ann", 500).await.unwrap());
+    assert_eq!(settled(), 500, "an estimate is final if no cost is named");
+
+    let (_, refused) = handle.meter("ann", 2_000_000).await.unwrap();
+    refused.settle(3).await;
+    let by_response = RateLimitLayer::new(scope.clone(), key::same()).by_response(ByResponse::refund_server_errors());
+    send(&behind(&by_response).0, request(&[])).await;
+    assert_eq!(settled(), 0, "neither request has reserved permits");
+
+    let (_, open) = handle.meter("ann", 500).await.unwrap();
+    open.add_cost(20);
+    limiter.close().await;
+    open.add_cost(5);
+    drop(open);
+    assert_eq!(settled(), 25, "the correction at the close is not final");
+
+    for key in ["bob", "cid"] {
+        handle.meter(key, 500).await.unwrap().1.add_cost(u64::MAX);
+    }
+    assert_eq!(settled(), 2 * Quota::MAX_BURST);
+}
+
+#[tokio::test(start_paused = true)]
+async fn settled_costs_are_counted_behind_a_layer_and_a_wrapper() {
+    let limiter = Limiter::local(gateway::QUOTA);
+    let wrapped = [DynRateLimiter::new(limiter.clone()), DynRateLimiter::new(Store::new(limiter.clone()))];
+    for wrapper in wrapped {
+        let gateway = Gateway::serve(gateway::model().layer(gateway::metering(wrapper)));
+        gateway.send("GET /40/ends", "ann").await.read_to_end().await;
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(Recorded::new().of(&limiter).value("peerlimit_settled_cost_total{node=local,scope=default}"), 80.0);
 }

@@ -13,6 +13,7 @@ mod late_answers;
 mod lifetimes;
 mod losses;
 mod masters;
+mod metered;
 mod migrations;
 pub mod model;
 mod moves;

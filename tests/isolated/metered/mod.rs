@@ -1,0 +1,110 @@
+//! Metered requests that need a process of their own: for an in-flight layer, a warning, or the signals of `run`.
+
+mod stops;
+
+use std::sync::Arc;
+
+use axum::{Router, body::Body, http::StatusCode, routing::get};
+use peerlimit::{
+    Configured, Limiter,
+    http::{InFlightLayer, key},
+};
+use peerlimit_testkit::{
+    gateway::{
+        Gateway, Kind, MAXIMUM, QUOTA, Taken, assert_count, check_endings, forgetful, metered_tokens, metering, tokens,
+    },
+    log::Log,
+    process::in_own_process_on,
+};
+use tokio_stream::StreamExt as _;
+
+fn in_virtual_time(test: impl Future<Output = ()>) {
+    in_own_process_on(crate::paused_runtime(), test);
+}
+
+fn check_endings_in(kind: Kind) {
+    in_virtual_time(async {
+        let (_node, own, peer) = kind.cluster().await;
+        check_endings(&own, &peer).await;
+    });
+}
+
+#[test]
+fn each_ending_costs_what_was_delivered_in_an_approximate_scope() {
+    check_endings_in(Kind::Approximate);
+}
+
+#[test]
+fn each_ending_costs_what_was_delivered_in_an_exact_scope() {
+    check_endings_in(Kind::Exact);
+}
+
+#[test]
+fn each_ending_costs_what_was_delivered_in_a_mostly_local_scope() {
+    check_endings_in(Kind::MostlyLocal);
+}
+
+#[test]
+fn clients_that_leave_while_the_model_thinks_pay_their_tokens_and_end_its_streams() {
+    in_virtual_time(async {
+        for kind in Kind::ALL {
+            let (node, own, peer) = kind.cluster().await;
+            // Each open stream of the provider holds a clone.
+            let provider = Arc::new(());
+            let weak = Arc::downgrade(&provider);
+            let answer = async move |reservation: Taken| {
+                let open = weak.upgrade();
+                Body::from_stream(metered_tokens(reservation.0, 1, "stalls".into()).map(move |token| {
+                    let _open = &open;
+                    token
+                }))
+            };
+            let slots = InFlightLayer::new(node.in_flight("answers", 3), key::same());
+            let gateway = Gateway::serve(Router::new().route("/", get(answer)).layer((metering(own), slots)));
+            for delivered in [3, 6] {
+                let mut clients = Vec::new();
+                for _ in 0..3 {
+                    clients.push_mut(gateway.send("GET /", "ann").await).read_tokens(1).await;
+                }
+                let fourth = gateway.send("GET /", "ann").await.read_to_end().await;
+                assert!(fourth.text().starts_with("HTTP/1.1 429"), "{}", fourth.text());
+                assert_eq!(Arc::strong_count(&provider) - 1, 3);
+                drop(clients);
+                assert_count(&peer, "ann", delivered).await;
+                assert_eq!(Arc::strong_count(&provider) - 1, 0);
+            }
+        }
+    });
+}
+
+#[test]
+fn success_without_a_cost_pays_the_maximum_and_warns_once() {
+    in_virtual_time(async {
+        let log = Log::default();
+        let _capture = log.capture_thread_up_to(tracing::Level::WARN);
+        let limit = Configured::from(Limiter::local(QUOTA).scope("month", QUOTA));
+        let app = Router::new()
+            .route("/whole", get(async || "a costly answer"))
+            .route("/stream", get(async |taken: Taken| forgetful(taken, "ends")))
+            .route("/sized_stream", get(async |taken: Taken| ([("content-length", "10")], forgetful(taken, "ends"))))
+            .route("/broken_stream", get(async |taken: Taken| forgetful(taken, "breaks")))
+            .route("/untaken_stream", get(async || Body::from_stream(tokens(2, "stalls".into()))))
+            .route("/upgrade", get(async || StatusCode::SWITCHING_PROTOCOLS));
+        let gateway = Gateway::serve(app.layer(metering(limit.clone())));
+
+        gateway.send("GET /broken_stream", "ann").await.read_to_end().await;
+        assert_count(&limit, "ann", 0).await;
+        assert_eq!(log.text(), "");
+
+        for request in ["GET /whole", "GET /stream", "GET /sized_stream", "GET /upgrade"] {
+            gateway.send(request, request).await.read_to_end().await;
+            assert_count(&limit, request, MAXIMUM).await;
+        }
+        gateway.send("GET /untaken_stream", "bob").await.read_tokens(2).await;
+        assert_count(&limit, "bob", MAXIMUM).await;
+
+        let log = log.text();
+        assert_eq!(log.lines().count(), 1, "{log}");
+        assert!(log.contains("succeeded without a cost; charging the maximum") && log.contains("month"), "{log}");
+    });
+}
