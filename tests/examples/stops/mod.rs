@@ -1,6 +1,7 @@
 //! Starts and stops the programs that users copy, as a platform does: without an input, and with signals.
 
 mod forms;
+mod gateway;
 mod host;
 mod run;
 
@@ -87,9 +88,7 @@ fn stream_that_a_stop_cuts_off_costs_the_tokens_that_were_sent() {
 
         let _restarted = host.serve(script, 8080);
         let left: usize = host.run(&format!("{CURL} localhost:8080/left")).trim().parse().unwrap();
-        let charged = 10_000 - left;
-        // At the exit, one token can be in the channel, and one in the server's buffer.
-        assert!((received..=received + 2).contains(&charged), "{charged} tokens charged for {received}");
+        assert_eq!(10_000 - left, received);
     });
 }
 
