@@ -88,17 +88,7 @@ fn streams_send_no_more_after_a_panic_of_the_service() {
             let streams = open_streams(&Gateway::serve(model().layer(metering(own)))).await;
             let running = async move { node.run::<Infallible>(SECOND, async |_| panic_silently()).await };
             assert!(tokio::spawn(running).await.unwrap_err().is_panic());
-            // The node stops at once, so only the counts of an approximate scope are sure to reach the peer.
-            if matches!(kind, Kind::Approximate) {
-                assert_paid(streams, &peer).await;
-                continue;
-            }
-            for (_, mut client) in streams {
-                let _sent_before = timeout(Duration::ZERO, client.read_tokens(u64::MAX)).await;
-                let before = client.tokens();
-                sleep(SECOND).await;
-                assert_eq!(client.hang_up().await.tokens(), before);
-            }
+            assert_paid(streams, &peer).await;
         }
     });
 }
