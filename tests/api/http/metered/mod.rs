@@ -147,7 +147,7 @@ async fn answered_preflight_is_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exemption_that_ends_during_a_reservation_refunds_no_other_permits() {
+async fn exempt_request_stays_free_if_the_exemption_ends_during_its_reservation() {
     for is_metered in [true, false] {
         let limit = local();
         limit.scope().set_rules(Rules::new().exempt("ann")).unwrap();
@@ -158,7 +158,7 @@ async fn exemption_that_ends_during_a_reservation_refunds_no_other_permits() {
         assert!(limit.check_n("ann", 1_000).await.unwrap().allowed);
         reservation.add_cost(40);
         drop(reservation);
-        assert_count(&limit, "ann", 1_040).await;
+        assert_count(&limit, "ann", 1_000).await;
     }
 }
 
