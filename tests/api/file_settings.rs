@@ -99,6 +99,16 @@ async fn wait_for_a_spent_approximate_limit_holds_no_permits_of_an_exact_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn wait_of_a_scope_fails_at_a_timeout_if_the_file_says_so() {
+    let network = network();
+    let (nodes, hosts) = cluster(&network, "quota = '10/d'\nexact.on_timeout = 'fail'").await;
+    network.partition(&[&hosts[0]]);
+    let limits = [(nodes[0].default_scope(), "bob", 1)];
+    let waits = tokio::join!(nodes[0].until_ready_n("ann", 1, SECOND), nodes[0].until_all_ready(&limits, SECOND));
+    assert!(matches!(waits, (Err(WaitError::OwnerTimeout(_)), Err(WaitError::OwnerTimeout(_)))), "{waits:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn exact_callers_without_waiting_time_get_the_free_permits() {
     let network = network();
     let (nodes, _hosts) = cluster(&network, "quota = '12 per calendar year'").await;
