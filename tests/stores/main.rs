@@ -24,3 +24,4 @@ mod punctual;
 mod redis;
 mod stored;
 mod unawaited;
+mod ways;
