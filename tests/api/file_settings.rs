@@ -7,7 +7,10 @@ use peerlimit::{
     config::{Config, ConfigError},
 };
 use peerlimit_testkit::virtual_net::{DELIVERY_TIME, Network, Process, network};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -96,6 +99,16 @@ async fn wait_for_a_spent_approximate_limit_holds_no_permits_of_an_exact_one() {
     }
     sleep(DELIVERY_TIME).await;
     assert_eq!((exact.usage("ann").used, exact.stats().allowed), (3, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_that_names_an_exact_key_twice_is_impossible_above_its_burst() {
+    let network = network();
+    let (nodes, _hosts) = cluster(&network, "quota = '12/d'\nexact = true").await;
+    let twice = |cost| [(nodes[0].default_scope(), "ann", cost); 2];
+    let waited = timeout(10 * SECOND, nodes[0].until_all_ready(&twice(8), Wait::FOREVER)).await;
+    assert_eq!(waited, Ok(Err(WaitError::Impossible { cost: 8, limit: 12 })));
+    assert_eq!(nodes[0].until_all_ready(&twice(6), Duration::ZERO).await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]

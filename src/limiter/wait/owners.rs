@@ -1,5 +1,7 @@
 //! One attempt of a waiting caller whose limits include an exact one.
 
+use std::collections::HashMap;
+
 use crate::{
     bucket::Decision,
     limiter::{OwnerTimeout, check::try_admit_all},
@@ -15,6 +17,7 @@ pub(super) async fn try_admit_with_owners(needs: &[Need<'_>]) -> Result<Each<Dec
     let mut approximate = Vec::new();
     let mut exact = Vec::new();
     let mut decisions = Each::new();
+    let mut totals = HashMap::<_, u64>::new();
     for (at, need) in needs.iter().enumerate() {
         match need.exact {
             Some(handle) => exact.push((at, handle)),
@@ -24,9 +27,12 @@ pub(super) async fn try_admit_with_owners(needs: &[Need<'_>]) -> Result<Each<Dec
                 approximate.push(at);
             }
         }
-        decisions.push(need.peek_behind(0));
+        // An owner sees one limit at a time. It would admit and refund forever if only their sum exceeds a key's burst.
+        let total = totals.entry(need.digest()).or_default();
+        *total = total.saturating_add(need.cost);
+        decisions.push(Need { cost: *total, ..*need }.peek_behind(0));
     }
-    if approximate.iter().any(|at| !decisions[*at].allowed) {
+    if decisions.iter().any(Decision::is_impossible) || approximate.iter().any(|at| !decisions[*at].allowed) {
         return Ok(decisions);
     }
     // An owner that is likely to refuse saves the refunds of the others.
