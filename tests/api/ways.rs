@@ -19,7 +19,7 @@ fn ways_agree_in_a_cluster() {
 
 #[test]
 fn ways_agree_in_a_burst() {
-    assert_ways_agree(Play::Burst, 30, None);
+    assert_ways_agree(Play::Burst, 40, None);
 }
 
 #[test]
@@ -28,6 +28,7 @@ fn ways_agree_on_a_node_that_is_cut_off() {
 }
 
 #[test]
+#[ignore = "takes seconds of CPU time, so `.ci/slow-tests` runs it"]
 fn each_intended_difference_exists() {
     assert_each_intended_difference_exists();
 }

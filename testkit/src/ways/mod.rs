@@ -16,7 +16,7 @@
 //! | `layers` | the ways in by the middleware |
 //! | `batch` | the nodes, and the order of events |
 //! | `outcome` | what is compared |
-//! | `intended` | what may differ, and the page that says so |
+//! | `intended` | what may differ, and the page that states it |
 
 mod batch;
 mod calls;
@@ -69,7 +69,7 @@ pub fn assert_ways_agree(play: Play, count: usize, stores: Option<&Stores>) {
 /// Panics if no way needs a row of the intended differences.
 pub fn assert_each_intended_difference_exists() {
     const MAX_DRAWS: usize = 10_000;
-    const WAYS_PER_SEED: usize = 6;
+    const WAYS_PER_SEED: usize = 12;
     for row in INTENDED {
         let others = Vec::from_iter(INTENDED.iter().filter(|other| other.what != row.what));
         let example = (0..ALL_SEEDS).find_map(|seed| {

@@ -240,10 +240,16 @@ impl Play {
         }
     }
 
-    fn has_setup(self, setup: Setup) -> bool {
-        // These two bind a real socket.
-        let starts_node = matches!(setup, Setup::Start | Setup::StartOnThread);
-        if self == Self::Bare { setup == Setup::Code } else { starts_node == (self == Self::Started) }
+    fn setups(self, seed: u64) -> Vec<Setup> {
+        // Each setup needs its own cluster, so a seed has only one. The first three differ most.
+        const WITH_PEERS: [Setup; 5] = [Setup::Reload, Setup::IntoBuilder, Setup::Code, Setup::Apply, Setup::SetRules];
+        if self.has_peers() {
+            return vec![WITH_PEERS[seed as usize % WITH_PEERS.len()]];
+        }
+        if self == Self::Bare {
+            return vec![Setup::Code];
+        }
+        Setup::ALL.iter().copied().filter(|setup| setup.binds_socket() == (self == Self::Started)).collect()
     }
 
     fn modes(self) -> &'static [Mode] {
@@ -261,6 +267,10 @@ impl Play {
 }
 
 impl Setup {
+    fn binds_socket(self) -> bool {
+        matches!(self, Self::Start | Self::StartOnThread)
+    }
+
     pub fn is_from_file(self) -> bool {
         !matches!(self, Self::Code | Self::SetRules)
     }
@@ -322,7 +332,7 @@ impl Way {
     pub fn draw(play: Play, seed: u64) -> impl Iterator<Item = Self> {
         let mut random = Random::seed_from_u64(seed);
         let kind = play.kinds()[seed as usize % play.kinds().len()];
-        let setups = Vec::from_iter(Setup::ALL.iter().copied().filter(|setup| play.has_setup(*setup)));
+        let setups = play.setups(seed);
         let draw_one = move || {
             let feature = pick(play.features(), &mut random);
             let entry = pick(Entry::ALL, &mut random);
