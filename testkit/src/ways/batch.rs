@@ -271,7 +271,12 @@ impl Service {
                 if usage.banned_for.is_some() {
                     outcome.bans.push(key);
                 }
-                outcome.counts.push((key, usage.into()));
+                let mut count = Count::from(usage);
+                if self.way.play == Play::Bare {
+                    // A store's own limiter has only a peek, which shows no debt.
+                    count.used = count.used.min(count.limit);
+                }
+                outcome.counts.push((key, count));
             }
         }
         outcome.stats = Some(self.limits.iter().map(|limit| limit.scope.stats()).fold(Stats::default(), Stats::plus));
