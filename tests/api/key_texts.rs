@@ -9,7 +9,10 @@ use peerlimit::{
     http::{InFlightLayer, Limit, Limits, MissingKey, RateLimitLayer, key},
     keys::{self, KeyKind},
 };
-use peerlimit_testkit::http::{Body, Handler, behind, request, send};
+use peerlimit_testkit::{
+    http::{Body, Handler, behind, request, send},
+    log::Log,
+};
 use tower::Layer as _;
 
 const QUOTA: Quota = Quota::per_day(10);
@@ -152,4 +155,18 @@ async fn key_with_different_values_is_refused_whatever_a_missing_key_means() {
     assert_eq!(send(&slots.missing_key(MissingKey::Exempt).layer(Handler::default()), repeated).await.status, 400);
     let by_cookie = Limit::new(Limiter::local(QUOTA), key::header(http::header::COOKIE));
     assert_eq!(status(by_cookie, &["a=1", "b=2"]).await, 200);
+}
+
+#[test]
+fn call_whose_text_is_no_key_of_the_scope_warns_once() {
+    let (log, api) = (Log::default(), scope(Rules::new().keys(KeyKind::Address)));
+    let _capture = log.capture_thread_up_to(tracing::Level::WARN);
+    api.block("192.0.2.1");
+    api.block(keys::addr("2001:db8::1".parse().unwrap()));
+    assert_eq!(log.take(), "");
+    for text in ["10.0.0.0/8", "10.0.0.7:443"] {
+        api.ban(text, Duration::from_mins(1)).unwrap();
+    }
+    let text = log.take();
+    assert!(text.lines().count() == 1 && text.contains("other networks") && !text.contains("10.0.0"), "{text}");
 }
