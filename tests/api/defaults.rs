@@ -256,7 +256,7 @@ fn file_of_brackets_dots_or_commas_is_rejected_before_it_fills_the_memory() {
     for junk in ["[", "a.", "1,"] {
         let text = format!("peers = [{}]", junk.repeat(13_000_000 / junk.len()));
         let error = Config::from_toml(&text).unwrap_err().to_string();
-        assert!(error.contains("more than 12000000 names, values, spaces and punctuation marks"), "{error}");
+        assert!(error.contains("more than 13000000 tokens of TOML"), "{error}");
     }
     // The parser would hold the whole inner bracket, and find its fault only then.
     let error = Config::from_yaml(&format!("peers: [[{} \"", "1,".repeat(4_100_000))).unwrap_err().to_string();
