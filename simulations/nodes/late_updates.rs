@@ -1,4 +1,4 @@
-//! Exact requests that meet an owner or a cache which lacks an update.
+//! Messages that overtake an update.
 
 use std::time::Duration;
 
@@ -89,4 +89,21 @@ async fn cached_refusal_takes_no_refill_for_a_refund() {
         }
     }
     assert_eq!(asked, 20, "two nodes ask once for each key");
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_loses_no_count_if_its_leave_overtakes_the_last_transfer() {
+    let network = Network::new(0);
+    let ([closing, peer], _) = network.settled_cluster(|| Limiter::builder(Quota::per_day(100))).await;
+    network.set_delay_millis(20..=20);
+    // Datagrams arrive before the bytes of a stream, except that those with counts are lost.
+    network.intercept(|datagram| {
+        let has_counts = datagram.payload[HEADER_LEN - 1] == Tag::Deltas as u8;
+        datagram.delay = if has_counts { None } else { Some(MS(0)) };
+    });
+    let keys = || (0..500_u32).map(u32::to_be_bytes);
+    assert!(keys().all(|key| closing.allow(key)));
+    closing.close().await;
+    sleep(MS(1_000)).await;
+    assert_eq!(keys().filter(|key| peer.usage(key).used == 1).count(), 500);
 }

@@ -9,6 +9,7 @@ mod admission_by_peek;
 mod cuts;
 mod events;
 mod floods;
+mod interrupted_starts;
 mod late_updates;
 mod login_recipe;
 mod members;

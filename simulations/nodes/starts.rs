@@ -13,25 +13,25 @@ use tokio::time::{Instant, sleep, timeout};
 use super::sick_members::service::{Kind, MILLIS, MONTH, Node, Program, SECS, Service};
 
 const KEYS: u8 = 20;
-const ALL_KEYS: usize = KEYS as usize * Kind::ALL.len();
+pub(super) const ALL_KEYS: usize = KEYS as usize * Kind::ALL.len();
 
-async fn start(process: Process, builder: Builder) -> Node {
+pub(super) async fn start(process: Process, builder: Builder) -> Node {
     Node::start(process, builder, Program::CURRENT).await
 }
 
 /// Returns the settings of a node that lists no peers.
-fn builder(network: &Network) -> Builder {
+pub(super) fn builder(network: &Network) -> Builder {
     Service { network: network.clone(), healthy: Vec::new() }.builder()
 }
 
-fn without_tcp(network: &Network) -> Process {
+pub(super) fn without_tcp(network: &Network) -> Process {
     let process = network.process();
     network.disturb_tcp(&process, TcpFault::Blocked);
     process
 }
 
 /// Requests the whole month of each key, in each kind of limit. Returns the number of admissions.
-async fn spend(node: &Node) -> usize {
+pub(super) async fn spend(node: &Node) -> usize {
     let mut admitted = 0;
     for limits in node.limits.values() {
         for key in 0..KEYS {
@@ -42,7 +42,7 @@ async fn spend(node: &Node) -> usize {
 }
 
 /// Starts a cluster whose months were spent so long ago that no update repeats them.
-async fn spent_service(size: usize) -> Service {
+pub(super) async fn spent_service(size: usize) -> Service {
     let service = Service::start(network(), size).await;
     assert_eq!(spend(service.node(0)).await, ALL_KEYS);
     sleep(SECS(60)).await;
