@@ -119,7 +119,7 @@ impl Table {
     }
 
     /// Returns how many of the peers' permits the debt limit would cut off.
-    pub fn beyond_debt_limit(&self, meter: &Meter, digest: Digest, usage: PeerUsage, now: Timestamp) -> u64 {
+    pub(crate) fn beyond_debt_limit(&self, meter: &Meter, digest: Digest, usage: PeerUsage, now: Timestamp) -> u64 {
         let thousandths = self.with_entry(meter, digest, now, |entry| {
             let (gcra, tat) = entry.reported();
             gcra.beyond_debt_limit(tat, usage.as_of, usage.permits)

@@ -270,7 +270,7 @@ impl<'t> Search<'t> {
             return None;
         }
         let tier = table.tiers.get(quota_id);
-        let gcra = tier.as_ref().map_or_else(|| spec.gcra(), |tier| table.meter_of(tier).gcra);
+        let gcra = tier.as_ref().map_or_else(|| spec.gcra(), |tier| table.quotas().meter_of(tier).gcra);
         let is_long = match tier.and_then(|tier| tier.quota.quota.carrier()) {
             Some(window) => window > Window::Day,
             None => gcra.refill_time().as_secs() > DAY_SECS,
