@@ -107,3 +107,20 @@ fn receipt_that_overtakes_a_join_hides_no_level() {
     newcomer.sync_from(&mut owner, 5_000);
     assert_eq!(newcomer.count(5_000), 70);
 }
+
+/// The member was idle for longer than the refill time, and its copy lacks the owner's last admissions.
+#[test]
+fn share_counts_if_its_record_overtakes_its_delta() {
+    for (merged_at, count) in [(5_000, 60), (7_500, 50)] {
+        let [mut owner, mut member] = cluster().map(|mut node| {
+            node.scope = node.replica.table.scopes().get_or_add("fast", Quota::per_second(100));
+            node.scope.controls().recall_timeout().configure(Some(Duration::from_millis(500)));
+            node.replica.table.set_shares(2, 0, Duration::from_millis(300));
+            node
+        });
+        let _overtaken = member.change(KEY, 10, 5_000);
+        let _in_transit = owner.change(KEY, 50, merged_at);
+        owner.sync_from(&mut member, merged_at);
+        assert_eq!(owner.count(merged_at), count, "merged at {merged_at} ms");
+    }
+}
