@@ -56,9 +56,10 @@ fn burst_gets_its_quota_after_a_join_through_one_seed() {
 /// The former owner's last admissions must count on the newcomer as soon as they arrive. A round trip has 50 requests.
 #[test]
 fn burst_in_a_join_gets_no_more_than_the_requests_of_a_round_trip() {
+    let seeds = peerlimit_testkit::sim::env_number("PEERLIMIT_SEEDS").unwrap_or(30);
     for (kind, most) in [(Kind::Exact, QUOTA + 50), (Kind::MostlyLocal, QUOTA + 15)] {
         let aim = Aim { target: Target::Join, shape: Shape::Burst, is_busy: false };
-        let admitted: Vec<_> = aim.hits::<Limiters>(Case::of(kind), 0..30).map(|hit| hit.admitted).collect();
+        let admitted: Vec<_> = aim.hits::<Limiters>(Case::of(kind), 0..seeds).map(|hit| hit.admitted).collect();
         assert!(admitted.iter().all(|permits| (QUOTA..=most).contains(permits)), "{kind:?}: {admitted:?}");
     }
 }

@@ -205,8 +205,10 @@ fn both_versions_are_written_as_always() {
 
 #[test]
 fn file_of_a_waiting_node_differs_in_one_flag_and_keeps_its_counts() {
-    let mut bytes = Vec::new();
-    snapshot::write(&mut engine(), Duration::from_secs(DATE), || NOW, &mut bytes).unwrap();
+    let (mut engine, mut bytes) = (engine(), Vec::new());
+    engine.0.expect_discovery();
+    engine.0.handle_found(NOW, &["127.0.0.9:7946".parse().unwrap()]);
+    snapshot::write(&mut engine, Duration::from_secs(DATE), || NOW, &mut bytes).unwrap();
     // The flag follows the file's head, the block's length, two words and another flag.
     const FLAG: usize = 16 + 4 + 16 + 1;
     let first = bytes.iter().zip(FORMAT_2).position(|(written, released)| written != released);
