@@ -30,8 +30,10 @@ mod logins;
 mod long_descriptors;
 #[cfg(target_os = "linux")]
 mod memory;
+mod modes;
 mod mostly_local;
 mod names;
+mod normal_forms;
 mod operation;
 mod own_limits;
 mod proxies;

@@ -6,7 +6,13 @@ use axum::http::Uri;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
-use crate::{decide::Decider, forward_auth::normal_form, notation, proto::Entry, rules::parse_range};
+use crate::{
+    decide::{Decider, Forms},
+    forms::{DEFAULT_PREFIX, Form, in_forms},
+    notation,
+    proto::Entry,
+    rules::parse_range,
+};
 
 use super::{AdminError, MAX_URI_LEN};
 
@@ -17,8 +23,15 @@ pub(super) const MASKED: &[u8] = b"masked_remote_address";
 pub(super) struct Target {
     pub(super) domain: String,
     pub(super) entries: Vec<Entry>,
-    /// All spellings in which a proxy may send the entries. Their own comes first.
-    pub(super) spellings: Vec<Vec<Entry>>,
+    /// All spellings in which a proxy may send the entries, the most likely one first.
+    pub(super) spellings: Vec<Spelling>,
+}
+
+/// The entries of a request, and their forms. Without forms, they meet the rules as they are written.
+#[derive(Clone)]
+pub(super) struct Spelling {
+    pub(super) entries: Vec<Entry>,
+    pub(super) forms: Vec<Form>,
 }
 
 impl Target {
@@ -30,7 +43,7 @@ impl Target {
         let entries = entries.ok_or(AdminError::Path(route))?;
         // A new instance does not know the counts and bans of the cluster yet.
         decider.limiter().ready().await;
-        Ok(Self { domain, spellings: spellings(&entries), entries })
+        Ok(Self { spellings: spellings(&entries, decider.forms_of(&domain, &entries)), domain, entries })
     }
 
     /// Returns the keys for the log. Values may be secrets, such as API keys.
@@ -40,7 +53,7 @@ impl Target {
 
     /// Returns the time until no spelling is banned any more, if one is.
     pub(super) fn ban_left(&self, decider: &Decider) -> Option<Duration> {
-        self.spellings.iter().filter_map(|entries| decider.ban_left(&self.domain, entries)).max()
+        self.spellings.iter().filter_map(|spelling| decider.ban_left(&self.domain, &spelling.entries)).max()
     }
 }
 
@@ -61,20 +74,27 @@ pub(super) fn known_domain(text: &str, decider: &Decider) -> Result<String, Admi
 
 /// Returns the entries as they are written, with each address in its usual spelling, and in the normal form of forward
 /// authentication. That form includes an IPv6 client's whole network.
-fn spellings(entries: &[Entry]) -> Vec<Vec<Entry>> {
-    let spell = |entry: &Entry, is_normal: bool| {
-        let range = parse_range(&entry.value);
-        let normal = normal_form(&entry.key, &entry.value).filter(|_| is_normal && range.is_none_or(is_address));
-        let value = normal.map_or_else(|| entry.value.clone(), Into::into);
-        match parse_range(&value) {
-            Some(range) if is_address(range) && entry.key != MASKED => Entry::new(&entry.key, range.addr().to_string()),
-            Some(range) => Entry::new(&entry.key, range.to_string()),
-            None => Entry::new(&entry.key, value),
-        }
+pub(super) fn spellings(entries: &[Entry], Forms { forms, are_in_use }: Forms) -> Vec<Spelling> {
+    let usual = |entry: &Entry| match parse_range(&entry.value) {
+        Some(range) if is_address(range) && entry.key != MASKED => Entry::new(&entry.key, range.addr().to_string()),
+        Some(range) => Entry::new(&entry.key, range.to_string()),
+        None => entry.clone(),
     };
-    let [usual, normal] = [false, true].map(|is_normal| entries.iter().map(|entry| spell(entry, is_normal)).collect());
-    let mut spellings = vec![entries.to_vec(), usual, normal];
-    spellings.dedup();
+    let convert = |forms: &[Form]| Vec::from_iter(in_forms(entries, forms).iter().map(usual));
+    // Each instance must find the same bans, whichever mappings it has seen. These may read an address under any key.
+    let assumed = |entry: &Entry| match Form::usual_for(&entry.key) {
+        Form::Text => Form::Network(DEFAULT_PREFIX),
+        form => form,
+    };
+    let mut as_written = vec![entries.to_vec(), entries.iter().map(usual).collect()];
+    as_written.push(convert(&Vec::from_iter(entries.iter().map(assumed))));
+    as_written.dedup();
+    let mut spellings = Vec::from_iter(as_written.into_iter().map(|entries| Spelling { entries, forms: Vec::new() }));
+    let normal = Spelling { entries: convert(&forms), forms };
+    let is_mapped = normal.forms.iter().any(|form| *form != Form::Text);
+    if is_mapped {
+        spellings.insert(if are_in_use { 0 } else { spellings.len() }, normal);
+    }
     spellings
 }
 
