@@ -40,7 +40,7 @@ fn the_first_requests_of_basic_clients_share_no_count() {
     let rules = printed("basic-rules.yaml").replace("minute", "day").replace("100", "2");
     for kind in FORWARDING {
         let site = Site::start(kind, &rules, |text| replaced(text, MAPPING, printed("basic-mapping.txt").trim()));
-        for user in 2..12 {
+        for user in 10..20 {
             let (address, login) = (format!("127.0.0.{user}"), format!("user{user}:password"));
             assert_eq!(site.statuses("/", &["--interface", &address]), [200, 200, 429], "{kind:?}");
             assert_eq!(site.statuses("/", &["--interface", &address, "--user", &login]), [200, 200, 429], "{kind:?}");
@@ -66,7 +66,7 @@ fn each_cost_counts_once_behind_envoy() {
     let limits = "- {key: short, rate_limit: {unit: day, requests_per_unit: 1000, burst: 1000}}
 - {key: long, rate_limit: {unit: day, requests_per_unit: 6000}}";
     let action =
-        |key, more| format!("{{actions: [generic_key: {{descriptor_key: {key}, descriptor_value: a}}], {more}}}");
+        |key, more| format!("{{actions: [request_headers: {{header_name: x-user, descriptor_key: {key}}}], {more}}}");
     let early = ["short", "long"].map(|key| action(key, "hits_addend: {number: 600}"));
     let late = ["hits_addend: {number: 0}", "hits_addend: {number: 600}, apply_on_stream_done: true"]
         .map(|it| action("short", it));
@@ -76,7 +76,11 @@ fn each_cost_counts_once_behind_envoy() {
         });
         let used = || site.server.admin(&format!("/counts/web/{key}=a"))["usage"]["used"].as_u64().unwrap();
         for request in 1..=10 {
-            assert_eq!(site.statuses("/", &[]), [if request <= admitted { 200 } else { 429 }], "request {request}");
+            assert_eq!(
+                site.statuses("/", &["--header", "x-user: a"]),
+                [if request <= admitted { 200 } else { 429 }],
+                "request {request}"
+            );
             crate::support::eventually("the cost", || used() == count.min(600 * request));
         }
     }
