@@ -60,13 +60,28 @@ async fn waiting_node_that_vanishes_prolongs_no_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn node_with_an_old_snapshot_waits_for_a_network_policy_that_is_late() {
+    for replaced_nodes in [0, 2] {
+        let (mut service, snapshot) = spent_service_and_old_snapshot().await;
+        for _ in 0..replaced_nodes {
+            service.healthy.push(start(service.network.process(), service.builder()).await);
+            service.healthy[2].limiter.wait_for_counts().await;
+            service.healthy.remove(0).close().await;
+        }
+        sleep(SECS(10)).await;
+        let process = service.network.process();
+        service.network.partition(&[&process]);
+        let node = start(process, service.builder().restore(snapshot)).await;
+        assert_eq!(timeout(SECS(30), node.limiter.wait_for_counts()).await.ok(), None);
+        service.network.heal();
+        assert_eq!((node.limiter.wait_for_counts().await, spend(&node).await), (CountsStatus::Complete, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_snapshot_ends_no_wait_for_discovery() {
     let (service, snapshot) = spent_service_and_old_snapshot().await;
-    let process = service.network.process();
-    service.network.partition(&[&process]);
-    let node = start(process, service.builder().restore(snapshot)).await;
-    assert_eq!(timeout(SECS(30), node.limiter.wait_for_counts()).await.ok(), None);
-    service.network.heal();
-    assert_eq!((node.limiter.wait_for_counts().await, spend(&node).await), (CountsStatus::Complete, 0));
+    let node = start(service.network.process(), builder(&service.network).discover(Silent).restore(snapshot)).await;
+    assert_eq!(wait(&node).await, (CountsStatus::Restored, COUNTS_TIMEOUT.as_secs()));
 }
 
 #[tokio::test(start_paused = true)]
