@@ -9,7 +9,6 @@ use crate::tasks;
 /// A read hangs once it has run for this many seconds.
 const LONGEST_READ: u32 = 10;
 
-/// Watches the reads of one thread.
 pub(crate) struct DiskWatch {
     /// For how many seconds the current read has run. Unlike a clock, this count stands still while the process is paused.
     seconds: Arc<Mutex<Option<u32>>>,

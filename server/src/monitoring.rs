@@ -117,7 +117,6 @@ impl Monitor {
         Router::new().route(path, get(metrics)).with_state(Arc::clone(self))
     }
 
-    /// Returns the node's health, with the fingerprint of the rule files.
     pub(crate) fn health(&self) -> Health {
         let mut health = self.decider.limiter().health();
         // The library's fingerprint describes plans, which also come from requests.
@@ -142,7 +141,6 @@ impl Monitor {
         Report { same_rules: true, stale_rules: self.staleness.cause().is_some(), snapshot_failing }
     }
 
-    /// Publishes this instance's report, and its share of the top descriptors.
     pub(crate) fn publish(&self) -> Result<(), ScopeError> {
         self.reporter.update(self.decider.limiter(), &self.rules_id(), self.report())?;
         self.decider.publish_top()

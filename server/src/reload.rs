@@ -70,7 +70,6 @@ pub(crate) struct Reloader {
 }
 
 impl Reloader {
-    /// Reads the first rules.
     pub(crate) fn new(paths: Vec<PathBuf>, dialect: Dialect) -> Result<(Self, RuleSet), LoadError> {
         let files = Files::read(&paths)?;
         let in_force = files.fingerprint();
@@ -181,7 +180,6 @@ fn reading(files: &Result<Files, LoadError>) -> Reading {
     files.as_ref().map(Files::fingerprint).map_err(LoadError::clone)
 }
 
-/// Logs the skipped files that are not among the `logged` ones, and updates that list.
 fn log_skipped(files: &Files, logged: &mut Vec<PathBuf>) {
     for file in files.skipped.iter().filter(|file| !logged.contains(file)) {
         tracing::warn!(?file, "name does not end in .yaml or .yml; skipping the file");

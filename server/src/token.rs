@@ -45,7 +45,6 @@ impl Token {
         Ok(Self(content.clone()))
     }
 
-    /// Returns the value of `Authorization`.
     pub(crate) fn field(&self) -> String {
         format!("Bearer {}", self.0)
     }

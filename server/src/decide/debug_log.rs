@@ -7,7 +7,6 @@ use super::{Outcome, Status};
 /// The longest descriptor in the log, in bytes.
 const MAX_DESCRIPTOR: usize = 1_024;
 
-/// Logs the decision on one descriptor.
 pub(super) fn decided(
     domain: &str,
     descriptor: &Descriptor,
@@ -30,7 +29,6 @@ pub(super) fn decided(
     );
 }
 
-/// Logs the descriptors of a request whose domain has no rule file.
 #[cold]
 pub(super) fn unknown_domain(domain: &str, descriptors: &[Descriptor]) {
     for descriptor in descriptors {

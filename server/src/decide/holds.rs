@@ -23,7 +23,6 @@ impl Holds {
     }
 }
 
-/// One request's part of an entry in [`Holds`].
 pub(super) struct Hold<'a> {
     holds: &'a Holds,
     key: &'a [u8],

@@ -22,7 +22,6 @@ const HEAD: usize = 9;
 /// The type of the frame `RST_STREAM`, whose data is an error code of 4 bytes.
 const RESET: u8 = 3;
 
-/// A connection that reports each call that h2 rejects.
 pub(super) struct Watched<L> {
     stream: Stream,
     limits: Arc<L>,
@@ -49,7 +48,6 @@ impl<L: Limits> Watched<L> {
     }
 }
 
-/// A position in a sequence of frames.
 #[derive(Default)]
 struct Frames {
     /// The head of the current frame, followed by the error code if it is a reset.

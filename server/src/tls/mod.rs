@@ -32,7 +32,6 @@ const WARNING_GAP: Duration = Duration::from_secs(60);
 
 const HANDSHAKE_ERRORS: &str = "peerlimit_server_tls_handshake_errors_total";
 
-/// The server's side of the handshakes on one port.
 pub(crate) struct Acceptor {
     port: &'static str,
     identity: Arc<Current<Identity>>,

@@ -43,7 +43,6 @@ const VARIABLES: [&str; 4] =
 #[derive(Debug)]
 pub(crate) struct Options([[Option<PathBuf>; 4]; 3]);
 
-/// The settings of a port with TLS.
 pub(crate) struct Settings {
     pub(super) port: &'static str,
     pub(super) cert: PathBuf,
