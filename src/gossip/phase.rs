@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-/// The life cycle of an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The node waits for the first result of discovery.

@@ -42,7 +42,6 @@ use super::wire::ClockReport;
 pub(super) use peer_clock::{Asked, PeerClock};
 pub(super) use voting::Voting;
 
-/// Returns what this node reports of its clocks.
 pub(super) fn report(calendar: &Calendar, now: Timestamp) -> ClockReport {
     let millis = |clock: Offset| clock.wall_at(now).as_millis() as u64;
     let [host, own] = [calendar.host_offset(), calendar.offset()];

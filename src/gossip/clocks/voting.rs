@@ -23,7 +23,6 @@ pub(crate) struct Voting {
     has_warned: bool,
 }
 
-/// The clock of one member.
 #[derive(Clone, Copy, Debug)]
 struct Ballot {
     clock: Span,
@@ -40,7 +39,6 @@ impl Voting {
         self.presumed = None;
     }
 
-    /// Sets this node's clock by the clock of its host, and by those of all its peers.
     pub(crate) fn vote<'a>(&mut self, peers: impl Iterator<Item = &'a PeerClock>, calendar: &Calendar, now: Timestamp) {
         let [host, present] = [calendar.host_offset(), calendar.offset()];
         let presumed = self.presumed.filter(|presumed| presumed.is_valid(host));

@@ -17,7 +17,6 @@ pub enum Port {
     Unreachable,
 }
 
-/// What the attempts to connect to one port have shown.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TriedPort {
     pub(crate) port: Port,

@@ -10,7 +10,6 @@ use super::{
     state_exchange::{Exchange, FetchReason, Purpose},
 };
 
-/// A fetch that this node opens with its next exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fetch {
     /// The member to ask; `None` if any will do.
@@ -19,7 +18,6 @@ pub(super) struct Fetch {
 }
 
 impl Fetch {
-    /// Records that the fetch begins, and returns the purpose of its exchange.
     pub(super) fn begin(self) -> Purpose {
         tracing::debug!(reason = ?self.reason, "fetching all levels");
         let path = match self.reason {
@@ -35,13 +33,11 @@ impl Fetch {
 }
 
 impl Exchanges<'_> {
-    /// Schedules an exchange in which this node asks `peer` for all levels.
     pub(in super::super) fn fetch_levels(&mut self, peer: RunId, reason: FetchReason, now: Timestamp) {
         self.state.fetch = Some(Fetch { from: Some(peer), reason });
         self.state.due = now;
     }
 
-    /// Catches up after a scope was added or a quota was changed.
     pub(in super::super) fn notice_scopes(&mut self, now: Timestamp) {
         // In a rolling deploy, the oldest member is the one that has certainly had the scope and its quota.
         if self.core.replica.notice_scopes(now, &mut self.core.stats)

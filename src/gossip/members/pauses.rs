@@ -19,7 +19,6 @@ pub(crate) struct Pauses {
     /// The process counts as paused if the engine gets no input for longer than this.
     max_input_gap: Duration,
     last_input: Timestamp,
-    /// When the last pause began.
     began: Timestamp,
     /// When the last pause ended, if there was one.
     ended: Option<Timestamp>,

@@ -11,7 +11,6 @@ use crate::{
 
 use super::Publisher;
 
-/// Decides when bans are sent.
 #[derive(Debug, Default)]
 pub(super) struct BanPush {
     /// The earliest time for the next round of new bans.

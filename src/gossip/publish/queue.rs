@@ -102,7 +102,6 @@ impl Publisher<'_> {
         }
     }
 
-    /// Sends the queue without waiting for its turn.
     pub(in super::super) fn send_queued(&mut self, now: Timestamp) {
         if let Some(kind) = self.state.queue.kind() {
             self.send_queue_as(kind, now);

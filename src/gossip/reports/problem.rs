@@ -38,7 +38,6 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Defines [`ProblemKind`] with a name for each kind.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
         /// The kind of a [`Problem`].

@@ -51,7 +51,6 @@ struct Sent {
     last: Timestamp,
 }
 
-/// The intervals of a link.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
     /// The time after which a frame is sent again.

@@ -2,7 +2,6 @@
 
 use super::*;
 
-/// Two nodes with a stream between them.
 struct Pair {
     one: Seal,
     two: Seal,
@@ -47,7 +46,6 @@ impl Pair {
         read(&mut self.two, &mut self.far, bytes)
     }
 
-    /// Sends two frames in each direction, and returns them.
     fn swap(&mut self) -> [Bytes; 4] {
         let hello = self.send_near(b"hello");
         assert_eq!(self.read_far(&hello), Ok((RUN, b"hello".to_vec())));

@@ -37,7 +37,6 @@ fn empty_list_of_deltas_produces_no_frames() {
     assert!(written(&[]).is_empty());
 }
 
-/// Returns `count` deltas with typical numbers.
 fn typical(count: u64) -> Vec<Delta> {
     let hasher = DigestKey::PUBLIC.hasher("default");
     let scope = ScopeId::of("default");

@@ -2,7 +2,6 @@
 
 use crate::{gossip::wire::OwnerRequest, rate_limiter::Op};
 
-/// The members' shares of a request's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shares {
     /// The owner knows every admission: the key has no shares, or a recall or a low count has closed them.
@@ -12,7 +11,6 @@ pub(crate) enum Shares {
     Open(Fit),
 }
 
-/// How a request fits into the owner's copy of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fit {
     /// The key's whole [`Demand`] leaves the reserve.
