@@ -30,7 +30,6 @@ fn limit<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
     text::number(from)?.ok_or_else(|| de::Error::custom("the value is empty"))
 }
 
-/// An entry of `in_flight`: a limit, or a table.
 struct Entry(InFlightTable);
 
 impl Entry {
@@ -71,7 +70,6 @@ impl<'de> Deserialize<'de> for Entry {
     }
 }
 
-/// Deserializes the setting `in_flight`.
 pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<InFlightEntries, D::Error> {
     let entries: BTreeMap<String, Entry> = Option::deserialize(from)?.unwrap_or_default();
     if entries.len() > InFlight::MAX_NAMES {

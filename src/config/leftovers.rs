@@ -51,7 +51,6 @@ impl Leftovers {
         self.empty_fields = empty.into_iter().map(|field| field.shown).collect();
     }
 
-    /// Returns a hash of what [`log`](Self::log) reports.
     pub(super) fn fingerprint(&self) -> u64 {
         xxh3_64(format!("{:?}", self.empty_fields).as_bytes())
     }
@@ -75,7 +74,6 @@ impl fmt::Debug for Leftovers {
     }
 }
 
-/// Returns whether `path` is `outer`, or one of its fields.
 fn is_within(path: &str, outer: &str) -> bool {
     path.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
@@ -175,7 +173,6 @@ fn lists_a_peer(text: &str) -> bool {
 mod tests {
     use crate::config::{formats::Format, sources::read_with_variables};
 
-    /// Returns the empty fields, and whether discovery is empty.
     fn leftovers(yaml: &str, variable: &str, value: &str) -> (String, bool) {
         let file = Format::Yaml.parse(&format!("quota: 1/s\nsecret.file: /keys\n{yaml}")).expect("valid YAML");
         let variables = [(format!("PL_{variable}").into(), value.into())];

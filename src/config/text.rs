@@ -24,7 +24,6 @@ const DNS_PORT: u16 = 53;
 /// The most entries in a list of addresses.
 const MAX_ADDRESSES: usize = 10_000;
 
-/// A value that is written as text.
 pub(crate) trait FromText: Sized {
     /// Parses text that is not empty. The error describes what is wrong with it.
     fn from_text(text: &str) -> Result<Self, String>;
@@ -112,7 +111,6 @@ pub(super) fn choice<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) ->
     text.map(|text| T::deserialize(printable(&text).to_lowercase().into_deserializer())).transpose()
 }
 
-/// Deserializes a whole number, such as `2000` or `2_000`.
 pub(super) fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(from: D) -> Result<Option<T>, D::Error> {
     parse_with(from.deserialize_any(Scalar)?, |text| {
         if text.split_once('.').is_some_and(|(whole, decimals)| whole.len() <= 3 && decimals == "000") {
@@ -165,7 +163,6 @@ pub(super) fn advertise<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Soc
     })
 }
 
-/// Parses an IP address with an optional port.
 fn address(text: &str, default_port: u16) -> Result<SocketAddr, String> {
     // `fd00::1:7946` is a valid address, but its last group is more likely meant as a port.
     if let Some((host, port)) = text.rsplit_once(':')

@@ -34,7 +34,6 @@ impl Table {
         self.entries.iter().any(|(other, _)| other == name)
     }
 
-    /// Returns the node with the given name, and creates it if it is missing.
     pub(super) fn entry(&mut self, name: &str) -> &mut Node {
         if self.positions.is_empty() {
             self.positions.extend(self.entries.iter().map(|(name, _)| name.clone()).zip(0..));
@@ -68,7 +67,6 @@ impl Node {
         }
     }
 
-    /// Returns the child with the given name, and creates it if it is missing.
     pub(super) fn child(&mut self, name: &str) -> &mut Self {
         self.make_table().entry(name)
     }

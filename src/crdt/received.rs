@@ -26,7 +26,6 @@ impl Received {
         !self.ahead.is_empty()
     }
 
-    /// Returns whether all versions in `(from, to]` have arrived.
     pub(super) fn holds(&self, from: Version, to: Version) -> bool {
         to <= self.upto || self.ahead.iter().any(|range| range.0 <= from && to <= range.1)
     }

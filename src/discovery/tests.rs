@@ -34,7 +34,6 @@ fn unusable_peer_addresses_are_rejected() {
     assert_eq!(why_unreachable("192.0.2.1:1".parse().unwrap()), None);
 }
 
-/// A subscriber that records the level of every event.
 #[derive(Clone, Default)]
 struct Levels(Arc<Mutex<Vec<Level>>>);
 

@@ -48,7 +48,6 @@ fn sample(network: IpNet) -> IpAddr {
     if network.contains(&odd) { odd } else { network.addr() }
 }
 
-/// The result of discovery, sorted by what a node can do with each address.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
     /// Addresses that the node can contact. Its own appear as the advertised address.
@@ -58,7 +57,6 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// Sorts addresses for a node that is bound to `local`.
     pub(super) fn sort(addrs: impl IntoIterator<Item = SocketAddr>, local: SocketAddr, advertise: SocketAddr) -> Self {
         let mut found = Self::default();
         for mut addr in addrs {

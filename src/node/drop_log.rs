@@ -9,7 +9,6 @@ use super::tasks::log;
 /// Logs only the first drop for each cause, and the end of the drops, so that invalid frames cannot flood the log.
 #[derive(Debug, Default)]
 pub(super) struct DropLog {
-    /// The source of the last datagram that was dropped.
     from: Option<SocketAddr>,
     /// The counters of dropped frames, as of the last call of [`DropLog::check`].
     seen: Drops,
@@ -19,7 +18,6 @@ pub(super) struct DropLog {
 /// A period during which this node drops frames. It ends after [`DropLog::QUIET_PERIOD`] without a drop.
 #[derive(Debug)]
 struct Episode {
-    /// The counters of dropped frames before this episode of drops began.
     before: Drops,
     last_drop: Timestamp,
 }
@@ -35,7 +33,6 @@ impl Episode {
     }
 }
 
-/// What to log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Report {
     /// This node has started to drop frames for a new reason. `causes` lists only the new reasons.

@@ -34,7 +34,6 @@ impl Process {
         has_forked
     }
 
-    /// Returns the problem of a caller that runs in a child of this process.
     pub(super) fn fork_problem(&self) -> Option<Problem> {
         self.has_forked().then(problem)
     }

@@ -12,7 +12,6 @@ use tokio::{sync::mpsc, task::coop::cooperative};
 #[derive(Debug)]
 pub(super) struct Rotation(Xoshiro256PlusPlus);
 
-/// The origin of an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     Commands,

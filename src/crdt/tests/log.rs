@@ -16,7 +16,6 @@ proptest! {
         prop_assert_eq!(a.merge(b), b.merge(a));
         prop_assert_eq!(a.merge(b).merge(c), a.merge(b.merge(c)));
         prop_assert!(a.merge(b) >= a && a.merge(b) >= b);
-        // The later epoch wins, even if it has fewer permits.
         if a.epoch > b.epoch {
             prop_assert_eq!(a.merge(b), a);
         }

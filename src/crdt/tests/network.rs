@@ -66,7 +66,6 @@ fn play(acts: &[Act]) -> World {
     world
 }
 
-/// The log of a receiver, and the number of permits that the receiver charged for each key.
 struct Receiver {
     log: ReplicaLog,
     charged: BTreeMap<ScopedDigest, u64>,
@@ -147,7 +146,6 @@ proptest! {
         for frame in &world.frames {
             ordered.take(frame, world.now);
         }
-        // Deliver random frames in a random order. Some frames never arrive, and some arrive more than once.
         for pick in &picks {
             lossy.take(pick.get(&world.frames), world.now);
         }

@@ -31,7 +31,6 @@ proptest! {
             covered.extend(from + 1..=from + length);
             prop_assert!(held.upto() <= contiguous(&covered));
         }
-        // Once all versions from 1 to 500 have arrived, no version is missing.
         held.cover(Version::NONE, version(500));
         prop_assert_eq!((held.upto(), held.has_gap()), (version(500), false));
     }

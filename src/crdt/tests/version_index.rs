@@ -3,7 +3,6 @@
 use super::*;
 use crate::crdt::version_index::VersionIndex;
 
-/// A change of the index.
 #[derive(Clone, Debug)]
 enum Step {
     /// Inserts evenly spaced versions, in ascending or descending order.

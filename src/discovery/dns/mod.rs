@@ -170,7 +170,6 @@ impl DnsDiscoverer {
 }
 
 impl Discoverer for DnsDiscoverer {
-    /// Resolves the DNS name, and returns the addresses in any order.
     async fn discover(&self) -> Result<Vec<SocketAddr>, DiscoverError> {
         Ok(list(self).await?.addrs)
     }
@@ -264,14 +263,12 @@ async fn search(resolver: &TokioResolver, names: &[Name], kinds: &[RecordType]) 
     failure.map_or(Ok(Vec::new()), Err)
 }
 
-/// Returns the addresses of the first name that resolves.
 async fn addresses(resolver: &TokioResolver, names: &[Name], port: u16) -> Result<Vec<SocketAddr>, NetError> {
     let answers = search(resolver, names, &[RecordType::A, RecordType::AAAA]).await?;
     let ips = answers.iter().flat_map(Lookup::answers).filter_map(|record| record.data.ip_addr());
     Ok(ips.map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
-/// Finds the first name that has SRV records, and returns the addresses of their targets.
 async fn services(resolver: &TokioResolver, names: &[Name]) -> Result<Resolved, NetError> {
     let answers = search(resolver, names, &[RecordType::SRV]).await?;
     let mut known: BTreeMap<&Name, Vec<IpAddr>> = BTreeMap::new();

@@ -17,7 +17,6 @@ async fn round(peers: &DnsDiscoverer, server: &DnsServer, conf: &str) -> Result<
     Ok(found.iter().map(ToString::to_string).collect())
 }
 
-/// Returns the names that the server was asked to resolve, in order.
 fn queried_names(server: &DnsServer) -> Vec<String> {
     let asked = server.asked();
     let mut names: Vec<_> = asked.iter().filter_map(|question| question.split(' ').next()).collect();

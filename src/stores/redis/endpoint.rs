@@ -33,7 +33,6 @@ impl Endpoint {
         urls.iter().map(endpoint).collect()
     }
 
-    /// Returns the endpoint of another address, with the same logins and settings.
     pub(super) fn at(&self, host: &str, port: u16) -> RedisResult<Self> {
         let clients = self.clients.iter().map(|client| at_address(client, host.to_owned(), port));
         Ok(Self { clients: clients.collect::<RedisResult<_>>()? })

@@ -28,7 +28,6 @@ pub(super) fn window(quota: &Quota) -> u64 {
     u64::try_from(micros).unwrap_or(u64::MAX)
 }
 
-/// Returns whether the request would be refused even if all permits were available.
 fn is_impossible(quota: &Quota, op: Op, permits: u64) -> bool {
     matches!(op, Op::Decide { .. } | Op::Peek) && permits > most(quota, op)
 }

@@ -20,7 +20,6 @@ const PATIENCE: Duration = Duration::from_secs(1);
 pub(super) struct Schedule {
     /// The earliest time of the next refresh.
     pub(super) next: Timestamp,
-    /// The number of refreshes that have begun.
     turns: usize,
     /// The turn of the newest refresh, while it runs.
     running: Option<usize>,
