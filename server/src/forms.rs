@@ -33,8 +33,6 @@ pub enum Form {
     Path,
     /// A bearer token without its scheme.
     Token,
-    /// The whole field `Authorization`.
-    Credentials,
 }
 
 impl Form {
@@ -44,14 +42,15 @@ impl Form {
         forms.get(position).copied().unwrap_or_default()
     }
 
-    /// Returns the form that a mapping gives to a key, unless it renames its entries.
-    pub(crate) fn usual_for(key: &[u8]) -> Self {
-        match key {
+    /// Returns the form that a mapping most likely gives to an entry.
+    pub(crate) fn usual_for(entry: &Entry) -> Self {
+        match &*entry.key {
             b"remote_address" | b"masked_remote_address" => Self::Network(DEFAULT_PREFIX),
             b"method" => Self::Method,
             b"host" => Self::Host,
             b"path" => Self::Path,
             b"bearer_token" => Self::Token,
+            _ if entry.value.starts_with(b"/") => Self::Path,
             _ => Self::Text,
         }
     }
@@ -62,7 +61,6 @@ impl Form {
             Self::Method => Some(method(value)),
             Self::Host => Some(host(value)),
             Self::Path => path(value),
-            Self::Credentials => respelt_scheme(value),
             Self::Text | Self::Token => None,
             Self::Network(_) => parse_range(value).map(|range| client(range.addr()).into()),
         }
@@ -72,7 +70,7 @@ impl Form {
     ///
     /// Returns `None` if the form drops what the value asks for. A block of `HEAD`, of `/?debug=1` or of `*//*` must not
     /// become a block of all requests.
-    pub(crate) fn of_rule(self, value: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn of_rule(self, value: &[u8], is_block: bool) -> Option<Vec<u8>> {
         let is_wildcard = value.contains(&b'*');
         let normal = match self {
             Self::Text => value.into(),
@@ -81,12 +79,9 @@ impl Form {
             // The wildcard may stand for the colons of an IPv6 address.
             Self::Host if is_wildcard && value.starts_with(b"[") => value.to_ascii_lowercase(),
             Self::Host => host(value),
-            Self::Path if before(value, b"?#;") != value => return None,
-            Self::Path if value.starts_with(b"*") => path(&[b"/", value].concat())?[1..].into(),
-            Self::Path => path(value)?,
+            Self::Path => path_of_rule(value, is_block)?,
             Self::Token => token(value).unwrap_or(value).into(),
-            Self::Credentials => respelt_scheme(value).unwrap_or_else(|| value.into()),
-            Self::Network(_) if is_wildcard => value.into(),
+            Self::Network(_) if is_wildcard => value.to_ascii_lowercase(),
             Self::Network(prefix) => match parse_range(value).map(|range| (range, network(range.addr(), prefix)))? {
                 (range, client) if range.contains(&client) => value.into(),
                 // As in a ban, an address stands for its client, but not for a larger network.
@@ -121,7 +116,7 @@ pub(crate) fn respelt_credentials(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns `Scheme REST`, if credentials spell that in another way.
-pub(crate) fn respelt_scheme(credentials: &[u8]) -> Option<Vec<u8>> {
+fn respelt_scheme(credentials: &[u8]) -> Option<Vec<u8>> {
     let (scheme, rest) = credentials.split_at(credentials.iter().position(|byte| b" \t".contains(byte))?);
     let mut usual = match SCHEMES.iter().find(|known| scheme.eq_ignore_ascii_case(known.as_bytes())) {
         Some(known) => known.as_bytes().to_vec(),
@@ -226,6 +221,33 @@ pub(crate) fn path(uri: &[u8]) -> Option<Vec<u8>> {
         None => path.push(b'/'),
     }
     Some(path)
+}
+
+/// Returns the normal form of a rule's path, if that differs only in its case, its escapes and a final slash.
+fn path_of_rule(value: &[u8], is_block: bool) -> Option<Vec<u8>> {
+    let normal = if value.starts_with(b"*") { path(&[b"/", value].concat())?[1..].into() } else { path(value)? };
+    if normal == value {
+        return Some(normal);
+    }
+    let count = |text: &[u8], byte| memchr::memchr_iter(byte, text).count();
+    let mut segments = Vec::new();
+    for written in value.split(|byte| *byte == b'/') {
+        let mut segment = Vec::new();
+        push_lower_case(&mut segment, &Vec::from_iter(percent_decode(written)));
+        if count(&segment, b'*') != count(written, b'*') || (segment.contains(&b'*') && segment.contains(&b'/')) {
+            return None;
+        }
+        segments.push(segment);
+    }
+    // A block of `/api/*/` is meant for the final slash.
+    if let [.., before_last, last] = &segments[..]
+        && last.is_empty()
+        && !before_last.is_empty()
+        && !(is_block && before_last.ends_with(b"*"))
+    {
+        segments.pop();
+    }
+    (segments.join(&b'/') == normal).then_some(normal)
 }
 
 /// Appends a text in lower case. As in Caddy, each letter stays one letter, so `İ` becomes `i`.

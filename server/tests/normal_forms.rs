@@ -39,7 +39,7 @@ fn admitted_at(server: &Server, mapping: &str, path: &str) -> usize {
 fn a_rule_for_a_path_applies_however_it_is_written() {
     type Case = (&'static [(&'static str, u32)], &'static [(&'static str, usize)], bool);
     // The items, the admissions for each path, and whether an item never applies.
-    let cases: [Case; 13] = [
+    let cases: [Case; 20] = [
         (&[("/api/token/*", 2)], &[("/api/token/", 2), ("/api/tokens", 10)], false),
         (
             &[("/accounts/login/", 2), ("/api/resetPassword", 3)],
@@ -57,6 +57,13 @@ fn a_rule_for_a_path_applies_however_it_is_written() {
         (&[("/API/login*", 2), ("/api/*", 7)], &[("/API/login", 2), ("/api/a", 7)], false),
         (&[("/search?debug=1", 0)], &[("/search", 10)], true),
         (&[("*//*", 0), ("*%2F*", 0), ("/*/", 0), ("/*.", 0)], &[("/a/b", 10)], true),
+        (&[("*.css", 4), ("/*", 0)], &[("/a.css", 4), ("/a", 0)], false),
+        (&[("*.php/*", 0), ("/users/*/*", 0)], &[("/a.php", 10), ("/users/7", 10), ("/users/7/a", 0)], false),
+        (&[("/*/*", 0)], &[("/", 10), ("/a", 10)], false),
+        (&[("/api//*", 0), ("/api/*%2F*", 0), ("/api/*/", 0), ("/api/*.", 0)], &[("/api/a/b", 10)], true),
+        (&[("/a%3Bb", 0), ("//", 0), ("/b%2A", 0)], &[("/a", 10), ("/", 10), ("/bc", 10)], true),
+        (&[("/users/*/", 2)], &[("/users/7/", 2)], false),
+        (&[("/projects/a%2Fb/*", 2)], &[("/projects/a%2Fb/issues", 2)], false),
     ];
     for (items, requests, warns) in cases {
         let (server, _folder) = start(&Vec::from_iter(items.iter().map(|(value, count)| item("route", value, *count))));
@@ -79,11 +86,14 @@ fn other_values_are_converted_but_no_block_is_widened() {
         ("host", "2001:DB8::1", "x-forwarded-host: [2001:db8::1]:80", true),
         ("host", "*:8443", "x-forwarded-host: shop.example", false),
         ("remote_address", "2001:db8::7", "x-forwarded-for: 2001:db8::8", true),
+        ("remote_address", "2001:DB8:*", "x-forwarded-for: 2001:db8::8", true),
+        ("header:authorization", "SSWS*", "authorization: SSWS a", true),
+        ("header:authorization", "AWS4-* Credential=a*", "authorization: AWS4-HMAC-SHA256 Credential=a", true),
         ("remote_address", "0.0.0.0/0", "x-forwarded-for: 2001:db8::8", true),
         ("remote_address", "10.0.0.0/8", "x-forwarded-for: 2001:db8::8", false),
         ("masked_remote_address:48", "2001:db8:0:1::/64", "x-forwarded-for: 2001:db8:0:2::1", false),
     ] {
-        let (server, _folder) = start(&[item(mapping.split(':').next().unwrap(), value, 0)]);
+        let (server, _folder) = start(&[item(mapping.trim_prefix("header:").split(':').next().unwrap(), value, 0)]);
         assert_eq!(admitted(&server, mapping, field), if is_blocked { 0 } else { 10 }, "{value}");
     }
 }
@@ -102,6 +112,9 @@ fn a_field_has_one_count_in_any_case_of_its_name() {
     let counts =
         ["header:x-api-key", "header:X-API-KEY", "header:X-Api-Key"].map(|it| admitted(&server, it, "x-api-key: a"));
     assert_eq!(counts, [10, 2, 0]);
+    assert!(server.command(&["usage", "d", "x-api-key=a"]).contains("12 of 12"));
+    assert!(!server.command(&["ban", "d", "x-api-key=b", "--duration=1h"]).contains("warning"));
+    assert_eq!(admitted(&server, "header:x-api-key", "x-api-key: b"), 0);
 }
 
 #[test]
@@ -135,6 +148,34 @@ fn an_instance_without_requests_finds_and_resets_the_count_of_its_peer() {
     assert_eq!(admitted_at(&busy, "path", "/login"), 2);
     wait_for("the count", || idle.command(&["usage", "d", "path=/login"]).contains("2 of 2").then_some(()));
     assert!(idle.command(&["reset", "d", "path=/login"]).contains("0 of 2"));
+}
+
+#[test]
+fn commands_do_the_same_on_an_instance_that_has_seen_no_mapping() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", file(&[item("route", "/Login/", 2).replace("year", "month")]));
+    let [busy, idle] = crate::costs::cluster(&rules, &["--admin=:0"]);
+    let passes = || {
+        (get(busy.address("http"), "/forward_auth/d/route=path", &["x-forwarded-uri: /login"]).status == 200)
+            .then_some(())
+    };
+    assert_eq!(admitted_at(&busy, "route=path", "/login"), 2);
+    wait_for("the count", || idle.command(&["usage", "d", "route=/Login/"]).contains("2 of 2").then_some(()));
+    busy.command(&["ban", "d", "route=/Login/", "--duration=1h"]);
+    wait_for("the ban", || idle.admin("/counts/d/route=/Login/")["banned_for_seconds"].as_u64());
+    idle.command(&["reset", "d", "route=/Login/"]);
+    idle.command(&["unban", "d", "route=/Login/"]);
+    wait_for("an admission", passes);
+}
+
+#[test]
+fn reset_clears_the_counts_of_both_kinds_of_proxies() {
+    let (server, _folder) = start(&[item("path", "/Login/", 2)]);
+    for _ in 0..2 {
+        assert_eq!(admitted_at(&server, "path", "/Login/"), 2);
+        assert_eq!([1; 3].map(|cost| server.ask("path", "/Login/", cost).0), [200, 200, 429]);
+        assert!(!server.command(&["reset", "d", "path=/Login/"]).contains("warning"));
+    }
 }
 
 #[test]

@@ -43,7 +43,7 @@ impl Target {
         let entries = entries.ok_or(AdminError::Path(route))?;
         // A new instance does not know the counts and bans of the cluster yet.
         decider.limiter().ready().await;
-        Ok(Self { spellings: spellings(&entries, decider.forms_of(&domain, &entries)), domain, entries })
+        Ok(Self { spellings: spellings(&domain, &entries, decider), domain, entries })
     }
 
     /// Returns the keys for the log. Values may be secrets, such as API keys.
@@ -51,9 +51,14 @@ impl Target {
         self.entries.iter().map(|entry| String::from_utf8_lossy(&entry.key)).collect()
     }
 
+    /// Returns the spellings that a ban covers. They are the same on each instance, whichever mappings it has seen.
+    pub(super) fn banned(&self) -> impl Iterator<Item = &[Entry]> {
+        self.spellings.iter().filter(|spelling| spelling.forms.is_empty()).map(|spelling| &*spelling.entries)
+    }
+
     /// Returns the time until no spelling is banned any more, if one is.
     pub(super) fn ban_left(&self, decider: &Decider) -> Option<Duration> {
-        self.spellings.iter().filter_map(|spelling| decider.ban_left(&self.domain, &spelling.entries)).max()
+        self.banned().filter_map(|entries| decider.ban_left(&self.domain, entries)).max()
     }
 }
 
@@ -74,20 +79,22 @@ pub(super) fn known_domain(text: &str, decider: &Decider) -> Result<String, Admi
 
 /// Returns the entries as they are written, with each address in its usual spelling, and in the normal form of forward
 /// authentication. That form includes an IPv6 client's whole network.
-pub(super) fn spellings(entries: &[Entry], Forms { forms, are_in_use }: Forms) -> Vec<Spelling> {
+pub(super) fn spellings(domain: &str, entries: &[Entry], decider: &Decider) -> Vec<Spelling> {
+    let mapped = decider.rules().with_known_keys(domain, entries);
+    let Forms { forms, are_in_use } = decider.forms_of(domain, &mapped);
     let usual = |entry: &Entry| match parse_range(&entry.value) {
         Some(range) if is_address(range) && entry.key != MASKED => Entry::new(&entry.key, range.addr().to_string()),
         Some(range) => Entry::new(&entry.key, range.to_string()),
         None => entry.clone(),
     };
-    let convert = |forms: &[Form]| Vec::from_iter(in_forms(entries, forms).iter().map(usual));
-    // Each instance must find the same bans, whichever mappings it has seen. These may read an address under any key.
-    let assumed = |entry: &Entry| match Form::usual_for(&entry.key) {
+    let convert = |forms: &[Form]| Vec::from_iter(in_forms(&mapped, forms).iter().map(usual));
+    // A mapping may read an address under any key.
+    let assumed = |entry: &Entry| match Form::usual_for(entry) {
         Form::Text => Form::Network(DEFAULT_PREFIX),
         form => form,
     };
     let mut as_written = vec![entries.to_vec(), entries.iter().map(usual).collect()];
-    as_written.push(convert(&Vec::from_iter(entries.iter().map(assumed))));
+    as_written.push(convert(&Vec::from_iter(mapped.iter().map(assumed))));
     as_written.dedup();
     let mut spellings = Vec::from_iter(as_written.into_iter().map(|entries| Spelling { entries, forms: Vec::new() }));
     let normal = Spelling { entries: convert(&forms), forms };

@@ -44,7 +44,8 @@ fn with_start(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> {
         fields.fault(field, format!("`{field}`: {}", if is_bucket { &bucket } else { error }))
     };
     if let Some(text) = fields.text("start_day")? {
-        let day = text.parse().ok().filter(|day| (1..=31).contains(day));
+        let day = fields.number("start_day").ok().flatten().and_then(|day| u8::try_from(day).ok());
+        let day = day.filter(|day| (1..=31).contains(day));
         let day = day.ok_or_else(|| {
             fields.fault("start_day", format!("`start_day` is {}, must be from 1 to 31", quoted(text)))
         })?;
