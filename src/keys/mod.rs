@@ -22,6 +22,7 @@
 pub(crate) mod forwarded;
 mod kind;
 
+use std::fmt::NumBuffer;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub use forwarded::forwarded_for;
@@ -77,7 +78,12 @@ pub(crate) fn hash_of_token(token: &[u8]) -> impl AsRef<[u8]> + use<> {
 /// number in a header field or in a rule of a configuration file.
 #[must_use]
 pub fn number(number: impl Into<i128>) -> Vec<u8> {
-    number.into().to_string().into_bytes()
+    let number = number.into();
+    // Dividing 128 bits takes several times as long.
+    match u64::try_from(number) {
+        Ok(small) => small.format_into(&mut NumBuffer::new()).into(),
+        Err(_) => number.to_string().into(),
+    }
 }
 
 /// Returns the key of several parts, each shorter than 4 GiB. Each part is prefixed with its length, so `["a", "bc"]`
