@@ -13,6 +13,7 @@ use crate::spare_runtime::spare_runtime;
 pub(crate) type Calls = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
 /// The runtime in which a request was admitted, if any. It makes the corrections that begin outside of a runtime.
+#[derive(Clone, Default)]
 pub(crate) struct Home(Option<Handle>);
 
 impl Home {
