@@ -84,7 +84,7 @@ pub(super) fn decision_on_two_keys_is_atomic() {
     let meter = single_permit_meter();
     let other = spawn(&table, move |table| table.decide(&meter, d(1), 1, NOW).allowed);
     let requests = [0, 1].map(|key| Request { meter, digest: d(key), cost: 1 });
-    let both = table.decide_all(&requests, || NOW).overall().expect("there are requests").allowed;
+    let both = table.decide_each(&mut requests.to_vec(), || NOW).overall().expect("there are requests").allowed;
     assert!(both != other.join().unwrap());
     assert_eq!(table.is_full(meter.scope, d(0), NOW), !both);
     assert!(!table.is_full(meter.scope, d(1), NOW));

@@ -67,9 +67,10 @@ pub(super) fn growth_never_hides_a_bucket() {
 
 pub(super) fn growth_never_hides_buckets_locked_together() {
     grow_during(|index| {
-        let chains = index.lock_all([d(2), d(3)].into_iter());
-        for key in [2, 3] {
-            count(&find(chains.of(d(key)), key));
+        let mut chains = Default::default();
+        index.lock_all([d(2), d(3)].into_iter(), &mut chains);
+        for (chain, key) in chains.iter().zip([2, 3]) {
+            count(&find(chain, key));
         }
     });
 }

@@ -27,7 +27,8 @@ impl Fixed {
         let start = i64::from(self.start);
         let length = i64::from(self.seconds);
         if let Some(months) = self.months() {
-            return months_around(second, months, start);
+            let first = month_of(start);
+            return months_around(second, months, (first, start - start_of_month(first)));
         }
         let start = second - (second - start).rem_euclid(length);
         start..start + length

@@ -76,12 +76,14 @@ pub trait Now {
 }
 
 impl Now for Timestamp {
+    #[inline(always)]
     fn now(&self) -> Timestamp {
         *self
     }
 }
 
 impl<F: Fn() -> Timestamp> Now for F {
+    #[inline(always)]
     fn now(&self) -> Timestamp {
         self()
     }

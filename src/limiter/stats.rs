@@ -29,7 +29,7 @@ impl Scope {
     ///
     /// The handle of a [plan](Self::plan) returns only the requests that had this plan. All other handles return those
     /// of the whole scope, including its plans and its exact handles. If rules remove a plan and later restore it, its
-    /// numbers begin at zero, unless a handle of the plan still exists.
+    /// numbers go on.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

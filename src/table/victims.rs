@@ -18,7 +18,7 @@ use super::{
 };
 
 /// A bucket is *little used* up to this part of its quota, in millionths.
-const LITTLE_USED: u64 = 250_000;
+const LITTLE_USED: u32 = 250_000;
 
 /// The number of buckets of each scope: with the scope's own quota, and in its tiers. The numbers only guide eviction, so
 /// `Relaxed` is enough.
@@ -47,22 +47,39 @@ impl ScopeSizes {
 /// What the eviction of a bucket would lose, least first. Sizes of scopes are compared with the scope of the new key.
 ///
 /// Each field is the used part of the bucket, in millionths.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     /// The bucket is full, or its window has ended, so nothing is lost.
     Nothing,
     /// The new key's scope is enforced. The bucket's scope is not, and holds at least a sixteenth of the table.
-    InShadowScope(u64),
+    InShadowScope(u32),
     /// The bucket belongs to a larger scope.
-    InLargerScope(u64),
+    InLargerScope(u32),
     /// The bucket is spent, and belongs to a scope that is more than twice as large, or to such a shadow scope. It
     /// moves to the shared buckets of that scope, because forgetting it would reset the key's limit.
     Precision,
-    InOwnScope(u64),
+    InOwnScope(u32),
     /// The bucket belongs to a scope that is smaller by at most a ninth.
-    InSimilarScope(u64),
+    InSimilarScope(u32),
     /// The bucket belongs to a scope that is smaller still. It goes only in the place of a long count.
-    InSmallerScope(u64),
+    InSmallerScope(u32),
+}
+
+impl Loss {
+    /// Returns a number that orders the losses. One comparison of numbers is much faster than a derived one.
+    #[inline]
+    fn rank(self) -> u64 {
+        let (class, used) = match self {
+            Self::Nothing => (0, 0),
+            Self::InShadowScope(used) => (1, used),
+            Self::InLargerScope(used) => (2, used),
+            Self::Precision => (3, 0),
+            Self::InOwnScope(used) => (4, used),
+            Self::InSimilarScope(used) => (5, used),
+            Self::InSmallerScope(used) => (6, used),
+        };
+        class << 32 | u64::from(used)
+    }
 }
 
 /// A bucket that may be evicted.
@@ -122,7 +139,7 @@ struct SummedWindows {
     scope: ScopeIndex,
     count: u32,
     /// The smallest used part, in millionths.
-    least_used: u64,
+    least_used: u32,
 }
 
 impl SummedWindows {
@@ -130,7 +147,7 @@ impl SummedWindows {
     const ENOUGH: u32 = 3;
 
     /// Returns whether the search can skip a window, one of whose segments has this used part.
-    fn can_skip(&self, used: u64) -> bool {
+    fn can_skip(&self, used: u32) -> bool {
         self.least_used <= used || (self.count >= Self::ENOUGH && self.least_used <= LITTLE_USED)
     }
 }
@@ -157,16 +174,32 @@ impl<'t> Search<'t> {
         }
     }
 
-    pub(super) fn best_in(&mut self, chain: &Chain<'_>) -> Option<Victim> {
+    /// Replaces `best` if `chain` has a better candidate. Returns whether it has.
+    pub(super) fn improve(&mut self, best: &mut Option<Victim>, chain: &Chain<'_>) -> bool {
         // The rank of a candidate depends on the other candidates.
-        let victims: SmallVec<Victim, 8> = chain.seats().filter_map(|seat| self.assess(&seat)).collect();
-        victims.into_iter().min_by_key(|victim| self.rank(victim))
+        let mut victims = SmallVec::<Victim, 8>::new();
+        for seat in chain.seats() {
+            if let Some(victim) = self.assess(&seat) {
+                victims.push(victim);
+            }
+        }
+        let mut lowest = best.as_ref().map_or(u64::MAX, |best| self.rank(best));
+        let mut better = None;
+        for victim in &victims {
+            let rank = self.rank(victim);
+            if rank < lowest {
+                (lowest, better) = (rank, Some(victim));
+            }
+        }
+        better.inspect(|better| *best = Some(**better)).is_some()
     }
 
     /// Returns the order in which candidates are evicted.
-    pub(super) fn rank(&self, victim: &Victim) -> (bool, bool, Loss) {
-        let goes_first = victim.loss < Loss::InLargerScope(0) || self.spares_long_count(victim);
-        (self.protects(victim), !goes_first, victim.loss)
+    #[inline]
+    fn rank(&self, victim: &Victim) -> u64 {
+        let loss = victim.loss.rank();
+        let goes_first = loss < Loss::InLargerScope(0).rank() || self.spares_long_count(victim);
+        u64::from(self.protects(victim)) << 62 | u64::from(!goes_first) << 61 | loss
     }
 
     fn spares_long_count(&self, victim: &Victim) -> bool {
@@ -175,6 +208,7 @@ impl<'t> Search<'t> {
 
     /// Returns whether a used bucket stays, because a scope of more than twice the size takes the room, or such a plan
     /// of the bucket's own scope. It does not matter which scope the new key belongs to.
+    #[inline]
     pub(super) fn protects(&self, victim: &Victim) -> bool {
         let Victim { loss, class, .. } = victim;
         let is_in_small_scope = self.largest_scope > 2 * class.scope_size || matches!(loss, Loss::InSmallerScope(_));
@@ -186,6 +220,7 @@ impl<'t> Search<'t> {
     }
 
     /// Returns what the eviction of a bucket would cost, or `None` if the bucket must stay.
+    #[inline(always)]
     fn assess(&mut self, seat: &Seat<'_>) -> Option<Victim> {
         let (table, quota_id, digest, tat) = (self.table, seat.quota_id(), seat.digest(), seat.tat());
         let victim = |loss, class| Victim {
@@ -217,10 +252,11 @@ impl<'t> Search<'t> {
             return None;
         }
         let Class { scope, scope_size: size, is_long, gives_way, .. } = class;
+        let millionths = |gcra: &Gcra, tat| gcra.used_part(tat, self.now, 1_000) as u32;
         // A segment matters as much as its whole window.
         let summed = self.summed.filter(|summed| summed.scope == scope);
         let (tat, gcra) = match segment {
-            Some(_) if summed.is_some_and(|summed| summed.can_skip(gcra.used_part(tat, self.now, 1_000))) => {
+            Some(_) if summed.is_some_and(|summed| summed.can_skip(millionths(&gcra, tat))) => {
                 return None;
             }
             Some(segment) => table.try_sum(seat, segment, gcra, self.now)?,
@@ -231,7 +267,7 @@ impl<'t> Search<'t> {
             self.has_long |= may_share && is_long;
             return may_share.then(|| victim(Loss::Precision, class));
         }
-        let used = gcra.used_part(tat, self.now, 1_000);
+        let used = millionths(&gcra, tat);
         if segment.is_some() {
             let before = summed.unwrap_or(SummedWindows { scope, count: 0, least_used: used });
             self.summed =
@@ -257,6 +293,7 @@ impl<'t> Search<'t> {
     }
 
     /// Looks up the quota of a used bucket. Returns `None` if all buckets with that quota must stay.
+    #[inline(never)]
     fn meet_quota(&mut self, quota_id: QuotaId) -> Option<(Gcra, Class)> {
         const DAY_SECS: u64 = 24 * 60 * 60;
         let (table, scope) = (self.table, self.table.tiers.scope_of(quota_id));

@@ -40,7 +40,7 @@ fn handle_of_a_plan_has_only_its_requests_across_reloads() {
 }
 
 #[test]
-fn plan_that_returns_begins_at_zero_unless_a_handle_exists() {
+fn plan_that_returns_keeps_its_numbers() {
     let api = scope(MONTHLY);
     let rules = Rules::new().plan("pro", MONTHLY);
     let pro = || api.plan("pro").unwrap();
@@ -50,15 +50,12 @@ fn plan_that_returns_begins_at_zero_unless_a_handle_exists() {
         api.set_rules(rules.clone()).unwrap();
     };
     api.set_rules(rules.clone()).unwrap();
-    // Other threads have other reference counts.
-    for threads in 0..4 {
-        let kept = (0..threads).fold(pro(), |handle, _| std::thread::spawn(move || handle.clone()).join().unwrap());
-        assert!(kept.allow("ann"));
-        remove_and_restore();
-        assert_eq!([kept.stats().allowed, pro().stats().allowed], [1, 1], "{threads} threads");
-        drop(kept);
-        remove_and_restore();
-        assert_eq!(pro().stats(), ScopeStats::default(), "{threads} threads");
-    }
-    assert_eq!(api.stats().allowed, 4);
+    let kept = pro();
+    assert!(kept.allow("ann"));
+    remove_and_restore();
+    assert!(kept.allow("ann"));
+    drop(kept);
+    remove_and_restore();
+    assert_eq!(pro().stats().allowed, 2);
+    assert_eq!(api.stats().allowed, 2);
 }

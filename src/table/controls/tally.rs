@@ -106,11 +106,6 @@ impl Tally {
         self.stripes.iter().map(|stripe| stripe.1.load(Relaxed)).fold(0, u64::wrapping_add)
     }
 
-    /// Sets the counts of all outcomes to zero. A thread that counts at the same time may keep its count.
-    pub(in crate::table) fn clear(&self) {
-        self.stripes.iter().flat_map(|stripe| &stripe.0).for_each(|count| count.store(0, Relaxed));
-    }
-
     /// Returns how many requests had each outcome so far, in the order of [`Outcome::ALL`].
     pub fn totals(&self) -> [u64; Outcome::ALL.len()] {
         let mut totals = [0; Outcome::ALL.len()];

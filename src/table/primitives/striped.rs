@@ -54,20 +54,9 @@ impl<P: Clone> Count<P> {
         let children = self.children.get_or_init(Box::default);
         children[stripe].get_or_init(|| Self::new(self.value.clone(), self.depth + 1))
     }
-
-    /// Clones pass only from a count to its children, so this order misses none.
-    fn has_clones(self: &Arc<Self>) -> bool {
-        let children = || self.children.get().into_iter().flat_map(|children| children.iter());
-        Arc::strong_count(self) > 1 || children().filter_map(OnceLock::get).any(Self::has_clones)
-    }
 }
 
 impl<P: Clone> Striped<P> {
-    /// Returns whether any clone derives from this original.
-    pub(crate) fn has_clones(&self) -> bool {
-        self.0.has_clones()
-    }
-
     #[inline(always)]
     pub(crate) fn pointer(&self) -> &P {
         &self.0.value

@@ -24,7 +24,10 @@ fn remaining(table: &Table, spec: &ScopeSpec, key: u64) -> u64 {
 fn no_bucket_is_charged_if_one_of_them_refuses() {
     let (table, user, all) = tables();
     let both = |cost| {
-        table.decide_all(&[request(&all, 0, cost), request(&user, 7, cost)], || NOW).overall().expect("two requests")
+        table
+            .decide_each(&mut [request(&all, 0, cost), request(&user, 7, cost)], || NOW)
+            .overall()
+            .expect("two requests")
     };
     let passed = both(60);
     assert!(passed.allowed);
@@ -44,16 +47,18 @@ fn decide_all_returns_the_refusal_with_the_longest_wait() {
     let (table, user, all) = tables();
     assert!(
         table
-            .decide_all(&[request(&all, 0, 1_000), request(&user, 7, 100)], || NOW)
+            .decide_each(&mut [request(&all, 0, 1_000), request(&user, 7, 100)], || NOW)
             .overall()
             .is_some_and(|d| d.allowed)
     );
     // The default scope refills ten times more slowly than the scope named `all`.
     let refused =
-        table.decide_all(&[request(&all, 0, 5), request(&user, 7, 5)], || NOW).overall().expect("two requests");
+        table.decide_each(&mut [request(&all, 0, 5), request(&user, 7, 5)], || NOW).overall().expect("two requests");
     assert_eq!((refused.policy, refused.retry_after), ("default", Some(Duration::from_secs(5 * 36))));
-    let refused =
-        table.decide_all(&[request(&user, 7, 5), request(&all, 0, 1_001)], || NOW).overall().expect("two requests");
+    let refused = table
+        .decide_each(&mut [request(&user, 7, 5), request(&all, 0, 1_001)], || NOW)
+        .overall()
+        .expect("two requests");
     assert_eq!(refused.policy, "all");
     assert!(refused.is_impossible());
 }
@@ -62,7 +67,10 @@ fn decide_all_returns_the_refusal_with_the_longest_wait() {
 fn repeated_key_is_charged_for_both_requests() {
     let (table, user, _) = tables();
     let twice = |cost| {
-        table.decide_all(&[request(&user, 7, cost), request(&user, 7, cost)], || NOW).overall().expect("two requests")
+        table
+            .decide_each(&mut [request(&user, 7, cost), request(&user, 7, cost)], || NOW)
+            .overall()
+            .expect("two requests")
     };
     assert!(!twice(51).allowed);
     assert_eq!(remaining(&table, &user, 7), 100);
@@ -73,7 +81,7 @@ fn repeated_key_is_charged_for_both_requests() {
 #[test]
 fn empty_list_of_requests_returns_no_decision() {
     let (table, _, _) = tables();
-    assert_eq!(table.decide_all(&[], || NOW).overall(), None);
+    assert_eq!(table.decide_each(&mut [], || NOW).overall(), None);
 }
 
 #[test]
@@ -99,7 +107,10 @@ fn all_buckets_or_none_are_charged_while_the_table_grows() {
                         let turn = rng.next_u64() % 3;
                         requests.rotate_left(turn as usize);
                         passed += u64::from(
-                            table.decide_all(&requests, || NOW).overall().is_some_and(|decision| decision.allowed),
+                            table
+                                .decide_each(&mut requests.to_vec(), || NOW)
+                                .overall()
+                                .is_some_and(|decision| decision.allowed),
                         );
                     }
                     passed
@@ -119,10 +130,12 @@ fn costs_of_several_requests_for_one_key_add_up() {
     let (table, spec) = table_of(1000, false, Quota::per_hour(10));
     let now = Timestamp::from_millis(1_000);
     let request = |cost| Request { meter: spec.meter(), digest: digest(&spec, 1), cost };
-    let impossible = table.decide_all(&[request(6), request(6)], || now).overall().expect("two requests");
+    let impossible = table.decide_each(&mut [request(6), request(6)], || now).overall().expect("two requests");
     assert!(impossible.is_impossible());
-    assert!(table.decide_all(&[request(4), request(4)], || now).overall().is_some_and(|decision| decision.allowed));
-    let refused = table.decide_all(&[request(2), request(3)], || now).overall().expect("two requests");
+    assert!(
+        table.decide_each(&mut [request(4), request(4)], || now).overall().is_some_and(|decision| decision.allowed)
+    );
+    let refused = table.decide_each(&mut [request(2), request(3)], || now).overall().expect("two requests");
     assert_eq!((refused.remaining, refused.retry_after), (2, Some(Duration::from_secs(3 * 360))));
 }
 
@@ -130,7 +143,7 @@ fn costs_of_several_requests_for_one_key_add_up() {
 fn repeated_keys_get_their_decisions_in_order() {
     let (table, user, _) = tables();
     let requests = [1, 1, 2, 1, 5, 2, 9].map(|key| request(&user, key, key));
-    let decisions = table.decide_all(&requests, || NOW).0;
+    let decisions = table.decide_each(&mut requests.to_vec(), || NOW).0;
     assert_eq!(decisions.iter().map(|of| 100 - of.remaining).collect::<Vec<_>>(), [3, 3, 4, 3, 5, 4, 9]);
 }
 
@@ -138,7 +151,7 @@ fn repeated_keys_get_their_decisions_in_order() {
 fn new_key_may_take_the_seat_of_a_later_key_of_its_call() {
     let (table, user) = table_of(1, false, Quota::per_hour(100));
     for requests in [&[request(&user, 1, 1)][..], &[request(&user, 2, 100), request(&user, 1, 1)]] {
-        assert!(table.decide_all(requests, || NOW).0.iter().all(|decision| decision.allowed));
+        assert!(table.decide_each(&mut requests.to_vec(), || NOW).0.iter().all(|decision| decision.allowed));
     }
     assert_eq!(table.stats().recycled, 1);
     assert_eq!([1, 2].map(|key| remaining(&table, &user, key)), [98, 0]);
@@ -149,7 +162,7 @@ fn known_keys_are_published_and_become_urgent() {
     let (table, user, all) = tables();
     table.scopes().set_peers(1, 0);
     for (cost, is_urgent) in [(1, false), (2, false), (90, true)] {
-        table.decide_all(&[request(&all, 0, cost), request(&user, 7, cost)], || NOW);
+        table.decide_each(&mut [request(&all, 0, cost), request(&user, 7, cost)], || NOW);
         assert_eq!(table.is_urgent(), is_urgent);
         let mut unpublished = Vec::new();
         table.drain_dirty(NOW, &mut unpublished);

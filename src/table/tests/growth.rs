@@ -204,7 +204,7 @@ fn table_grows_fast_enough_for_requests_with_many_keys() {
     for first in (0..KEYS).step_by(64) {
         let request = |key| Request { meter: spec.meter(), digest: digest(&spec, key), cost: 1 };
         let requests: Vec<_> = (first..first + 64).map(request).collect();
-        assert!(table.decide_all(&requests, || now).overall().is_some_and(|decision| decision.allowed));
+        assert!(table.decide_each(&mut requests.to_vec(), || now).overall().is_some_and(|decision| decision.allowed));
     }
     let stats = table.stats();
     assert_eq!((stats.keys, stats.recycled, stats.untracked), (KEYS, 0, 0));
