@@ -109,9 +109,9 @@ pub fn run(options: &Options) {
     nodes.iter().for_each(|node| runtime.block_on(node.close()));
 }
 
-struct Rows<'a> {
-    options: &'a Options,
-    accesses: Accesses,
+pub struct Rows<'a> {
+    pub options: &'a Options,
+    pub accesses: Accesses,
 }
 
 impl Rows<'_> {
@@ -123,7 +123,7 @@ impl Rows<'_> {
         println!("{name:24} | {ours:6.1} {governor:8.1} {ratio:15.2} | {gain:4.2}");
     }
 
-    fn contestant<'a>(
+    pub fn contestant<'a>(
         &'a self,
         threads: usize,
         allow: &'a (impl Fn(&String) -> bool + Sync),
@@ -133,7 +133,7 @@ impl Rows<'_> {
             turn += 1;
             let work = |_, keys: &[String]| keys.iter().filter(|key| allow(key)).count();
             let sample = sample(threads, &self.accesses, turn, self.options.size(1 << 16, 1 << 14), work);
-            assert_eq!(sample.passed, 1.0, "all requests are admitted");
+            assert_eq!(sample.passed, 1.0, "all calls have the expected result");
             sample
         })
     }

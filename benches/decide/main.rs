@@ -10,6 +10,7 @@ mod batch;
 mod calls;
 mod cluster;
 mod mostly_local;
+mod others;
 mod pauses;
 mod service;
 mod single;
@@ -25,6 +26,7 @@ fn main() {
     cluster::run(&options);
     service::run(&options);
     calls::run(&options);
+    others::run(&options);
     mostly_local::run(&options);
     pauses::run(&options);
 }

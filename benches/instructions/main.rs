@@ -1,6 +1,6 @@
 //! Makes a given number of decisions. `.ci/instructions` runs this program to count the CPU instructions of a decision.
 //!
-//! Usage: `instructions <case> <decisions>`. Without arguments, the program runs each case once. The counts are nearly
+//! Usage: `instructions <case> <decisions>`. Without arguments, the program runs each of its own cases once. The counts are nearly
 //! the same in every run, because only the seeds of a few hash maps are random.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 
@@ -22,9 +22,11 @@ use peerlimit::{
     table::{Table, TableOptions},
 };
 use peerlimit_benches::{
+    calls::{AMPLE as BUCKET, CALLS},
     futures::now,
     keys::{CUSTOMERS, names, start_of},
-    metered, nodes,
+    metered,
+    nodes::{self, with_peer},
     plan::Customer,
 };
 use tower::{Layer as _, Service as _, ServiceExt as _, service_fn};
@@ -34,8 +36,7 @@ const KEYS: usize = 1_000;
 /// The number of rules for other keys.
 const RULES: usize = 10_000;
 
-/// Quotas that admit every request. The bucket refills too slowly to get full again.
-const BUCKET: Quota = Quota::per_second(1).burst(300_000_000);
+/// Quotas that admit every request.
 const MONTH: Quota = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
 const FIXED: Quota = Quota::per_fixed(Quota::MAX_BURST, Duration::from_secs(15 * 60));
 const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(24 * 3_600));
@@ -43,7 +44,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 33] = [
+const CASES: [(&str, Case); 32] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -61,10 +62,6 @@ const CASES: [(&str, Case); 33] = [
     ("plan-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.plan(black_box("pro")))),
     ("with-quota-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.with_quota(black_box(BUCKET)))),
     ("start-each", |_, decisions| start_each(decisions)),
-    ("key-rule", |keys, decisions| {
-        let rules = keys.iter().fold(Rules::new().plan("pro", BUCKET), |rules, key| rules.assign(key, "pro"));
-        on_node(rules, |api| check(api, keys, decisions))
-    }),
     ("check-all", check_all),
     ("lockout", |keys, decisions| {
         on_node(Rules::new().lockout(Duration::from_secs(900)), |api| check(api, keys, decisions))
@@ -90,6 +87,10 @@ fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     let keys = names(KEYS);
     match args.as_slice() {
+        [name, decisions] if let Some((_, prepare)) = CALLS.iter().find(|(call, _)| call == name) => {
+            let decisions = decisions.parse().expect("a number of decisions");
+            assert_eq!(with_peer(|node| repeat(&keys, decisions, prepare(node, &keys))), decisions);
+        }
         [name, decisions] => {
             let (_, case) = CASES.iter().find(|(case, _)| case == name).expect("a case of benches/instructions.txt");
             black_box(case(&keys, decisions.parse().expect("a number of decisions")));
@@ -107,14 +108,6 @@ fn local(quota: Quota, keys: &[String], decisions: usize) -> usize {
 fn with_node(decide: impl FnOnce(&Limiter) -> usize) -> usize {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     decide(&runtime.block_on(nodes::start(Limiter::builder(BUCKET))))
-}
-
-/// Like [`with_node`], for a node with one idle peer.
-fn with_peer(decide: impl FnOnce(&Limiter) -> usize) -> usize {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let [node, _peer] = runtime.block_on(nodes::pair(|| Limiter::builder(BUCKET)));
-    runtime.block_on(node.ready());
-    decide(&node)
 }
 
 /// Passes on a scope of a node without peers.

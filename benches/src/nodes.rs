@@ -23,3 +23,11 @@ pub async fn pair(builder: impl Fn() -> Builder) -> [Limiter; 2] {
     }
     [node, peer]
 }
+
+/// Passes on a node with one idle peer. The tasks of the nodes do not run meanwhile.
+pub fn with_peer<T>(work: impl FnOnce(&Limiter) -> T) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let [node, _peer] = runtime.block_on(pair(|| Limiter::builder(crate::calls::AMPLE)));
+    runtime.block_on(node.ready());
+    work(&node)
+}
