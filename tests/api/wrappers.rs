@@ -1,10 +1,13 @@
 //! A wrapper around a limiter counts like the limiter itself.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, UNIX_EPOCH},
+};
 
 use peerlimit::{
     Answer, Call, Decider, Decision, DynRateLimiter, Limiter, ManualClock, OnTimeout, Policy, Quota, RateLimiter,
-    Reason, Rules, Scope, Window,
+    Reason, Reservation, Rules, Scope, Window,
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, key},
     stores::failover::Failover,
 };
@@ -194,4 +197,38 @@ async fn limit_that_would_refuse_overtakes_no_limiter_without_an_immediate_answe
     let (service, _) = behind(&RateLimitLayer::limits(limits));
     assert_eq!(send(&service, request(&[])).await.status, 429);
     assert_eq!(store.asked.lock().unwrap().iter().map(|op| op.name()).collect::<Vec<_>>(), ["decide", "refund"]);
+}
+
+/// A wrapper that adds a cost to a reservation in each immediate call.
+#[derive(Clone)]
+struct Meddling(Limiter, Arc<OnceLock<Reservation>>);
+
+impl Decider for Meddling {
+    type Error = <Limiter as Decider>::Error;
+    type Deciding = <Limiter as Decider>::Deciding;
+
+    fn answer(&self, key: &[u8], call: Call) -> Self::Deciding {
+        self.0.answer(key, call)
+    }
+
+    fn answer_now(&self, key: &[u8], call: Call) -> Option<Result<Decision, Self::Error>> {
+        self.1.get().expect("the reservation exists").add_cost(1);
+        self.0.answer_now(key, call)
+    }
+
+    fn describe(&self, key: Option<&[u8]>) -> Policy {
+        self.0.describe(key)
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.0.refund_clock()
+    }
+}
+
+#[tokio::test]
+async fn wrapper_may_use_a_reservation_during_its_settlement() {
+    let wrapper = Meddling(Limiter::local(Quota::per_day(100)), Arc::default());
+    let Ok((_, reservation)) = wrapper.reserve(b"ann", 50).await;
+    wrapper.1.get_or_init(|| reservation).settle(20).await;
+    assert_eq!(wrapper.0.usage("ann").used, 20);
 }
