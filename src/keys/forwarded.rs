@@ -30,10 +30,13 @@ pub fn forwarded_for<'a, V: AsRef<[u8]> + ?Sized + 'a>(
 
 /// Parses an address with or without a port. Without brackets, the end of an IPv6 address counts as a port only if it
 /// cannot be a part of the address.
-#[inline]
+#[inline(always)]
 pub(crate) fn node(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?;
-    text.parse().ok().map(IpAddr::V4).or_else(|| host(text)).or_else(|| host(without_port(text)?))
+    match text.parse() {
+        Ok(addr) => Some(IpAddr::V4(addr)),
+        Err(_) => host(text).or_else(|| host(without_port(text)?)),
+    }
 }
 
 /// Removes a port, which may be an obfuscated identifier, as in `192.0.2.1:_http`.
