@@ -39,7 +39,7 @@ pub use parse::ParseQuotaError;
 pub use quota::Quota;
 pub use quota_error::QuotaError;
 pub(crate) use rank::Rank;
-pub(crate) use schedule::Schedule;
+pub(crate) use schedule::{Schedule, WindowLength};
 pub(crate) use sliding::Segment;
 pub use start::Start;
 pub use timestamp::{Now, Timestamp};

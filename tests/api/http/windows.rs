@@ -108,6 +108,20 @@ async fn policy_has_days_of_23_and_25_hours() {
 }
 
 #[tokio::test]
+async fn policy_has_the_real_length_before_and_during_a_lockout() {
+    for mode in 0..2 {
+        let limiter = limiter_at(FEBRUARY, "1 per calendar month").0;
+        limiter.default_scope().set_rules(Rules::new().lockout(Duration::from_secs(HOUR))).unwrap();
+        let (service, _) = behind(&RateLimitLayer::new(both_modes(&limiter)[mode].clone(), key::same()));
+        for status in [200, 429, 429] {
+            let answer = send(&service, request(&[])).await;
+            assert_eq!(answer.status, status);
+            assert_eq!(answer.field("ratelimit-policy"), format!("\"default\";q=1;w={}", 28 * DAY));
+        }
+    }
+}
+
+#[tokio::test]
 async fn plans_and_buckets_keep_their_own_fields() {
     let (limiter, _clock) = limiter_at(FEBRUARY + DAY, "60/m");
     let api = limiter.scope("api", Quota::per_minute(10));
