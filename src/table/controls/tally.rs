@@ -8,10 +8,7 @@ use std::{
     },
 };
 
-use crate::{
-    bucket::{Decision, Quota},
-    stripes::stripe,
-};
+use crate::bucket::{Decision, Quota};
 
 /// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +59,9 @@ const STRIPES: usize = 2 * OWNED;
 /// One counter for each outcome, and one for the settled costs, on a cache line of its own.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Stripe([AtomicU64; Outcome::ALL.len()], AtomicU64);
+struct Stripe([AtomicU64; SETTLED + 1]);
+
+const SETTLED: usize = Outcome::ALL.len();
 
 /// The requests of one scope, counted by outcome.
 #[derive(Debug, Default)]
@@ -74,36 +73,38 @@ impl Tally {
     /// Counts one request.
     #[inline(always)]
     pub fn count(&self, outcome: impl Into<Outcome>) {
+        self.add(outcome.into() as usize, 1);
+    }
+
+    #[inline(always)]
+    fn add(&self, counter: usize, amount: u64) {
         let stripe = STRIPE.get();
-        let outcome = outcome.into();
         match self.stripes.get(stripe).filter(|_| stripe < OWNED) {
             // Relaxed ordering is enough: no other memory depends on a count.
-            Some(Stripe(counts, _)) => {
-                counts[outcome as usize].store(counts[outcome as usize].load(Relaxed) + 1, Relaxed);
-            }
-            None => self.count_atomically(outcome),
+            Some(Stripe(counts)) => counts[counter].store(counts[counter].load(Relaxed).wrapping_add(amount), Relaxed),
+            None => self.add_atomically(counter, amount),
         }
     }
 
     #[inline(never)]
-    fn count_atomically(&self, outcome: Outcome) {
+    fn add_atomically(&self, counter: usize, amount: u64) {
         if STRIPE.get() == usize::MAX {
             // A thread that is exiting cannot claim a stripe any more.
             STRIPE.set(CLAIM.try_with(|claim| claim.0).unwrap_or(OWNED));
         }
-        if let Some(Stripe(counts, _)) = self.stripes.get(STRIPE.get()) {
-            counts[outcome as usize].fetch_add(1, Relaxed);
+        if let Some(Stripe(counts)) = self.stripes.get(STRIPE.get()) {
+            counts[counter].fetch_add(amount, Relaxed);
         }
     }
 
     /// Adds the final cost of a reservation. No quota is larger than the cap, and a cost of 64 bits would wrap the sum.
     pub fn add_settled_cost(&self, cost: u64) {
-        self.stripes[stripe()].1.fetch_add(cost.min(Quota::MAX_BURST), Relaxed);
+        self.add(SETTLED, cost.min(Quota::MAX_BURST));
     }
 
     /// Returns the sum of the settled costs so far.
     pub fn settled_cost(&self) -> u64 {
-        self.stripes.iter().map(|stripe| stripe.1.load(Relaxed)).fold(0, u64::wrapping_add)
+        self.stripes.iter().map(|stripe| stripe.0[SETTLED].load(Relaxed)).fold(0, u64::wrapping_add)
     }
 
     /// Returns how many requests had each outcome so far, in the order of [`Outcome::ALL`].
