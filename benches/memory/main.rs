@@ -1,11 +1,13 @@
 //! Measures the memory per bucket in this library and in other limiters. Also measures a cell of the update log, an
-//! empty limiter, a rule, a plan and a tracked key.
+//! empty limiter, a rule, a plan, a ban and a tracked key.
 //!
 //! The allocator of this program counts all allocations of a thread, so the results are exact, and the same in every
 //! run. The column "peak" shows the most memory that was in use while the table grew. If a full table was copied into a
 //! larger one, the peak includes both tables.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
+
+use std::time::Duration;
 
 use allocation_counter::measure;
 use peerlimit::{Limiter, Quota, Rules};
@@ -79,6 +81,12 @@ fn parts_of_a_limiter() {
         scope.set_rules(plans).expect("valid rules");
     };
     print("plan", bytes_each(names.len(), set_plans), None);
+
+    let (scope, day) = (limiter.scope("bans", QUOTA), Duration::from_hours(24));
+    scope.set_rules(Rules::new().longest_ban(day)).expect("valid rules");
+    let banned = peerlimit_benches::keys::names(90_000);
+    let ban = || banned.iter().for_each(|name| scope.ban(name, day).expect("room for the ban"));
+    print("ban", bytes_each(banned.len(), ban), None);
 
     // The first round creates the buckets, so the second one allocates only for tracking.
     let scope = limiter.scope("top", QUOTA);

@@ -126,3 +126,21 @@ async fn full_table_and_full_list_drop_no_ban_and_invent_none() {
     scope.unban("abuser").unwrap();
     assert_ne!(scope.peek("abuser").reason(), Some(Reason::Banned));
 }
+
+#[test]
+fn bans_that_come_and_go_take_bounded_memory() {
+    // Just too many for a hash table of 16,384 places.
+    const BANS: u64 = 15_000;
+    let (_, login, clock) = login(Rules::new().longest_ban(LOCKOUT));
+    let flood = || {
+        for key in 0..3 * BANS {
+            if key % (BANS / 10) == 0 {
+                clock.advance(MINUTE);
+            }
+            login.ban(key.to_le_bytes(), 10 * MINUTE).unwrap();
+        }
+    };
+    let bytes = allocation_counter::measure(flood).bytes_current / BANS.cast_signed();
+    assert!(bytes < 140, "{bytes}");
+    assert!((0..3 * BANS).all(|key| login.ban_left(key.to_le_bytes()).is_some() == (key >= 2 * BANS)));
+}
