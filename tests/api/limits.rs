@@ -1,6 +1,8 @@
 //! Tests of limits with extreme numbers, changing quotas, and similar names.
 
 use std::{
+    cell::Cell,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
         atomic::{
@@ -294,4 +296,23 @@ fn weekly_retry_after_never_exceeds_the_wait_for_the_next_permit() {
     println!("{admitted} of {asked} requests admitted, {too_long} reported waits are too long");
     assert_eq!(too_long, 0);
     assert!(admitted <= 3_001);
+}
+
+#[test]
+fn key_that_panics_charges_all_limits_or_none() {
+    struct Fragile(Cell<u32>);
+    impl AsRef<[u8]> for Fragile {
+        fn as_ref(&self) -> &[u8] {
+            assert_ne!(self.0.replace(self.0.get().wrapping_sub(1)), 0, "the key is used up");
+            b"ann"
+        }
+    }
+    for uses in 0..8 {
+        let (limiter, _clock) = local(Quota::per_day(10));
+        let (scopes, key) =
+            (["user", "team"].map(|name| limiter.scope(name, Quota::per_day(10))), Fragile(uses.into()));
+        let check = || limiter.check_all(&scopes.each_ref().map(|scope| (scope, &key)));
+        let used = u64::from(catch_unwind(AssertUnwindSafe(check)).is_ok());
+        assert_eq!(scopes.map(|scope| scope.usage("ann").used), [used; 2], "{uses} uses");
+    }
 }
