@@ -232,3 +232,12 @@ async fn wrapper_may_use_a_reservation_during_its_settlement() {
     wrapper.1.get_or_init(|| reservation).settle(20).await;
     assert_eq!(wrapper.0.usage("ann").used, 20);
 }
+
+#[tokio::test]
+async fn wrapper_may_add_a_cost_while_its_limiter_closes() {
+    let wrapper = Meddling(Limiter::local(Quota::per_day(100)), Arc::default());
+    let Ok((_, reservation)) = wrapper.reserve(b"ann", 50).await;
+    wrapper.1.get_or_init(|| reservation).add_cost(20);
+    wrapper.0.close().await;
+    assert_eq!(wrapper.0.usage("ann").used, 20);
+}

@@ -2,7 +2,7 @@
 
 mod stops;
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use axum::{Router, body::Body, http::StatusCode, routing::get};
 use peerlimit::{
@@ -13,6 +13,7 @@ use peerlimit_testkit::{
     gateway::{
         Gateway, Kind, MAXIMUM, QUOTA, Taken, assert_count, check_endings, forgetful, metered_tokens, metering, tokens,
     },
+    http::now,
     log::Log,
     process::in_own_process_on,
 };
@@ -106,5 +107,21 @@ fn success_without_a_cost_pays_the_maximum_and_warns_once() {
         let log = log.text();
         assert_eq!(log.lines().count(), 1, "{log}");
         assert!(log.contains("succeeded without a cost; charging the maximum") && log.contains("month"), "{log}");
+    });
+}
+
+/// In a shared process, the close of another limiter could free the accounts on its own thread.
+#[test]
+fn ended_reservations_hold_no_memory_beside_an_open_one() {
+    in_virtual_time(async {
+        let limit = Configured::from(Limiter::local(QUOTA).default_scope().clone());
+        let open = || now(pin!(limit.meter("ann", 0))).unwrap().1;
+        let mut kept = vec![open()];
+        let held = allocation_counter::measure(|| {
+            let burst = Vec::from_iter((0..10_000).map(|_| open()));
+            kept.push(open());
+            drop(burst);
+        });
+        assert!(held.bytes_current < 10_000, "{held:?}");
     });
 }
