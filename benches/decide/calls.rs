@@ -6,16 +6,16 @@
 //!
 //! | call | ratio | speedup on two threads |
 //! |---|--:|--:|
-//! | `Configured::check` | 1.3 | 1.5 |
-//! | `with_quota`, with a kept handle | 1.2 | 1.5 |
+//! | `Configured::check` | 1.4 | 1.6 |
+//! | `with_quota`, with a kept handle | 1.2 | 1.6 |
 //! | `with_quota` for each request | 2.0 | 1.6 |
-//! | `plan` for each request | 2.1 | 1.6 |
-//! | a scope with a lockout | 1.6 | 1.5 |
-//! | a key with a rule | 2.7 | 1.7 |
-//! | `check_all` of three, beside three governors | 1.8 | 1.8 |
-//! | a sliding window | 8.4 | 1.6 |
-//! | `plan`, `starting_at` and `check` | 2.6 | 2.2 |
-//! | `plan`, `starting_at`, `reserve` and `settle` | 5.3 | 1.8 |
+//! | `plan` for each request | 1.8 | 1.8 |
+//! | a scope with a lockout | 1.8 | 1.7 |
+//! | a key with a rule | 2.5 | 1.7 |
+//! | `check_all` of three, beside three governors | 1.6 | 1.8 |
+//! | a sliding window | 9.8 | 1.2 |
+//! | `plan`, `starting_at` and `check` | 2.8 | 1.4 |
+//! | `plan`, `starting_at`, `reserve` and `settle` | 8.7 | 1.7 |
 //!
 //! `check_all` is slower if a scope has rules, a window or a caller's quota.
 

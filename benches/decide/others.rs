@@ -1,5 +1,24 @@
 //! Times the [calls beside the plain decision](CALLS) on one thread, with few and many keys, and short and long ones.
 //! The node's tasks do not run meanwhile.
+//!
+//! `benches/times` prints these results, which are from the machine of `docs/performance.md`. The table shows multiples
+//! of governor's time for a plain decision.
+//!
+//! | call | 1,000 short keys | 1,000 long | 100,000 short | 100,000 long |
+//! |---|--:|--:|--:|--:|
+//! | new-key-when-full | 22.2 | 16.2 | 9.3 | 6.3 |
+//! | check-all-of-two | 3.2 | 2.9 | 1.8 | 1.7 |
+//! | check-all-of-eight | 11.8 | 11.8 | 5.8 | 5.4 |
+//! | until-ready | 2.8 | 2.6 | 1.5 | 1.3 |
+//! | x-forwarded-for | 2.3 | 2.2 | 1.1 | 0.9 |
+//! | forwarded | 4.3 | 3.6 | 2.0 | 1.7 |
+//! | locked-out | 3.3 | 2.9 | 2.4 | 2.1 |
+//! | banned | 1.8 | 1.6 | 1.5 | 1.2 |
+//! | reserve-and-settle | 7.2 | 6.5 | 3.2 | 2.6 |
+//! | local-slot | 3.0 | 2.6 | 1.2 | 0.9 |
+//! | key-rule | 2.3 | 2.3 | 1.7 | 2.3 |
+//! | usage | 2.6 | 2.4 | 1.2 | 1.4 |
+//! | peek | 1.6 | 1.4 | 0.9 | 0.9 |
 
 use peerlimit_benches::{
     calls::{AMPLE, CALLS},

@@ -7,11 +7,11 @@
 //!
 //! | longest call, in ms | median round | worst round |
 //! |---|--:|--:|
-//! | `check`, while a million keys arrive | under 0.1 | 4.0 |
-//! | governor, while a million keys arrive | 24.0 | 26.1 |
-//! | the scan of 90,000 bans, each second | 1.4 | 1.8 |
-//! | `check`, while `set_rules` loads a million rules | 4.8 | 5.8 |
-//! | `block`, among a million calls | 173.4 | 179.0 |
+//! | `check`, while a million keys arrive | 1.0 | 5.2 |
+//! | governor, while a million keys arrive | 23.0 | 42.0 |
+//! | the scan of 90,000 bans, each second | 4.6 | 8.4 |
+//! | `check`, while `set_rules` loads a million rules | 21.8 | 34.0 |
+//! | `block`, among a million calls | 214.1 | 313.5 |
 //!
 //! peerlimit's table grows a little with each new key, whereas governor's map copies a whole shard. With more cores, it
 //! has more and smaller shards. peerlimit's lists of bans, rules and blocked keys do have long steps. Requests for the

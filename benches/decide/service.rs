@@ -7,8 +7,8 @@
 //!
 //! | keys | a refusal | with 10,000 unrelated rules | a monthly plan | rateguard 0.7.4 |
 //! |---|--:|--:|--:|--:|
-//! | 1,000 | 1.10 | 1.09 | 1.41 | 1.32 |
-//! | 100,000 | 0.56 | 0.59 | 0.69 | 0.76 |
+//! | 1,000 | 1.03 | 1.27 | 1.59 | 1.21 |
+//! | 100,000 | 0.68 | 0.74 | 0.90 | 0.85 |
 //!
 //! governor keeps `String` keys in a `DashMap`, which is fast while they fit into the CPU's cache. It also gains more
 //! from fat LTO. rateguard has no peers here, and tracks all keys. A local limiter without a secret has a faster hash

@@ -2,13 +2,13 @@
 //!
 //! `benches/times` prints these results, which are from the machine of `docs/performance.md`. The nodes hold 850,000
 //! monthly counts, get 5,000 requests a second, and save without a pause. Each save needs a core. The table shows the
-//! 99th percentiles. Beside three saves, the slowest decision takes 14 ms.
+//! 99th percentiles. Beside three saves, the slowest decision takes 15 ms.
 //!
 //! | nodes that save at once | lateness of the gossip thread, in ms |
 //! |---|--:|
-//! | 0 | 1.9 |
-//! | 1 | 1.9 |
-//! | 3 | 23.7 |
+//! | 0 | 2.0 |
+//! | 1 | 2.0 |
+//! | 3 | 21.7 |
 
 use std::{
     fmt, fs,
