@@ -104,11 +104,13 @@ fn rolling_deploy_leaves_every_bill_right() {
 #[test]
 fn few_bursts_exceed_their_quota_in_a_rolling_deploy() {
     // The bursts that may get too much among 10,000, at a delay of 1 and of 20 ms. Any change of a frame draws other
-    // runs. In a mostly local scope, their means are 2 and 12, with standard deviations of 1.3 and 3.5.
+    // runs. In a mostly local scope, their means are 2 and 12, with standard deviations of 1.3 and 3.5. In an exact
+    // scope at 1 ms, the mean of 4 is so near the bound that the sample must be larger.
     for (kind, bounds) in [(Kind::MostlyLocal, [6, 23]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
         for (delay, bound) in [LAN, LAN * 20].into_iter().zip(bounds) {
             let (case, all) = (Case { delay, ..Case::of(kind) }, Mutex::new(Vec::new()));
-            play_some_or_all("events::few_bursts", [2, 100], |seed, _| {
+            let seeds = if kind == Kind::Exact && delay == LAN { 800 } else { 100 };
+            play_some_or_all("events::few_bursts", [2, seeds], |seed, _| {
                 let run = bursts::<Engines>(case, Event::Deploy, seed);
                 assert_eq!(run.timeouts, 0, "{case:?}, seed {seed}");
                 // A join takes several round trips before the keys change their owner.
