@@ -55,17 +55,34 @@ impl<'a> Judge<'a> {
         let is_refused = |call: &Call| matches!(call.answer, Answer::Refused(_));
         let end = self.settled + WATCHED;
         let mut last = self.calls_since(end - millis(9_000)).filter(|call| call.sent < end);
-        if last.all(is_refused) || !self.customer.refused_by.is_empty() {
+        if (last.all(is_refused) && !self.was_served_early(end)) || !self.customer.refused_by.is_empty() {
             return Some(Fault::Stuck);
         }
         // This customer asks for more than its quota.
         if self.offer.change == Change::Faster(400) {
             return None;
         }
-        // The first request under the new quota moves the bucket. Three seconds refill a request, and a small debt.
-        let moved = self.calls_since(self.settled).find(|call| call.answer != Answer::Unknown)?.answered;
         let is_late = |call: &Call| is_refused(call) && !self.may_be_unanswered(call);
-        self.calls_since(moved + millis(3_000)).any(is_late).then_some(Fault::Late)
+        // Three seconds refill a request, and a small debt.
+        self.calls_since(self.moved()? + millis(3_000)).any(is_late).then_some(Fault::Late)
+    }
+
+    /// Returns when the bucket has moved at the latest. The first request under the new quota moves it.
+    fn moved(&self) -> Option<Duration> {
+        self.calls_since(self.settled).find(|call| call.answer != Answer::Unknown).map(|call| call.answered)
+    }
+
+    /// Returns whether the customer already has each permit that refills between the move and `end`.
+    ///
+    /// In a rollout, new nodes refill their copies at the new rate, and admit by them. The higher level of the last old
+    /// node reaches them later, and the customer then waits for the permits that it has had.
+    fn was_served_early(&self, end: Duration) -> bool {
+        let (Event::Rollout, Change::Faster(400), Some(moved)) = (self.fleet.event(), self.offer.change, self.moved())
+        else {
+            return false;
+        };
+        let served = self.customer.calls[1..].iter().filter(|call| call.answer == Answer::Served && call.sent < end);
+        served.count() as u64 >= end.saturating_sub(moved).as_secs() / 4
     }
 
     /// Checks that the calls from a second after the change fit into what the key had left.
