@@ -10,7 +10,11 @@ use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, Quota, Reservation, Rules, Window,
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, key},
 };
-use peerlimit_testkit::http::{Body, behind, request, send};
+use peerlimit_testkit::{
+    http::{Body, behind, request, send},
+    shop::Mode,
+    virtual_net::{TIMEOUT, ready_nodes},
+};
 use tower::{Layer as _, service_fn};
 
 const HOUR: u64 = 60 * 60;
@@ -117,6 +121,26 @@ async fn policy_has_the_real_length_before_and_during_a_lockout() {
             let answer = send(&service, request(&[])).await;
             assert_eq!(answer.status, status);
             assert_eq!(answer.field("ratelimit-policy"), format!("\"default\";q=1;w={}", 28 * DAY));
+        }
+    }
+}
+
+/// Two of the three nodes do not own the key. A virtual network begins in January.
+#[tokio::test(start_paused = true)]
+async fn policy_has_the_real_length_on_each_node() {
+    let quota = Quota::per_calendar(3, Window::Month);
+    let nodes: [_; 3] = ready_nodes(|| Limiter::builder(quota)).await;
+    for mode in [Mode::Exact, Mode::MostlyLocal, Mode::FailClosed] {
+        let name = format!("{mode:?}");
+        let layer = |node: &Limiter| RateLimitLayer::new(mode.limit(&node.scope(&name, quota), TIMEOUT), key::same());
+        let services = nodes.each_ref().map(|node| behind(&layer(node)).0);
+        // A node can repeat the owner's refusal by itself.
+        for status in [200, 429, 429] {
+            for service in &services {
+                let answer = send(service, request(&[])).await;
+                assert_eq!(answer.status, status, "{mode:?}");
+                assert_eq!(answer.field("ratelimit-policy"), format!("\"{name}\";q=3;w={}", 31 * DAY));
+            }
         }
     }
 }
