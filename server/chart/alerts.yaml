@@ -54,7 +54,7 @@ groups:
         annotations:
           summary: "updates wait on {{ $labels.instance }} ({{ $labels.cause }}), so clients may exceed their limits"
           description: >-
-            budget: raise PEERLIMIT_DATAGRAM_BUDGET. no_summing: upgrade all instances and turn summing on.
+            budget: raise PEERLIMIT_DATAGRAM_BUDGET. no_summing: turn summing on for all instances.
             cpu: give the pods more CPU.
       - alert: PeerlimitServerDiscoveryFailing
         expr: peerlimit_failing_discoverers{job="peerlimit"} > 0
