@@ -40,7 +40,7 @@ groups:
         annotations:
           summary: "updates wait on {{ $labels.node }} ({{ $labels.cause }}), so keys may exceed their quota"
           description: >-
-            budget: raise datagram_budget, or split the cluster. no_summing: upgrade all members and turn summing on.
+            budget: raise datagram_budget, or split the cluster. no_summing: turn summing on for all members.
             cpu: give the process more CPU.
       - alert: PeerlimitDiscoveryFailing
         expr: peerlimit_failing_discoverers > 0
