@@ -15,6 +15,7 @@ pub use crate::{
     gossip::SecretError,
     limiter::{OwnerTimeout, ScopeError, SlotError, StartError, WaitError},
     rate_limiter::DynError,
+    reservation::SpendError,
     setting::InvalidSetting,
     snapshot::SnapshotError,
     table::{BanError, RulesError},

@@ -16,7 +16,7 @@ use std::{
 
 use http::{Request, Response, StatusCode};
 use peerlimit::{
-    Configured, Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Window,
+    Configured, Limiter, ManualClock, Quota, Reservation, Rules, Scope, ScopeError, Window,
     bucket::Timestamp,
     http::{HeaderStyle, RateLimitLayer, key},
     table::{Table, TableOptions},
@@ -44,7 +44,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 32] = [
+const CASES: [(&str, Case); 33] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -79,7 +79,8 @@ const CASES: [(&str, Case); 32] = [
     ("two-in-check-all", |_, decisions| plan::check_all(decisions)),
     ("two-in-layer", |_, decisions| plan::from_extension(decisions)),
     ("two-resolved", |_, decisions| plan::resolve(decisions)),
-    ("add-cost", |_, decisions| add_cost(decisions)),
+    ("add-cost", |_, decisions| in_piece(decisions, |reservation| reservation.add_cost(black_box(1)))),
+    ("spend", |_, decisions| in_piece(decisions, |reservation| now(reservation.spend(black_box(1))).expect("a piece"))),
     ("metered", |_, decisions| metered_request(decisions)),
 ];
 
@@ -211,20 +212,20 @@ fn layer(styles: &[HeaderStyle], decisions: usize) -> usize {
     })
 }
 
-/// Adds to the cost of one open reservation.
-fn add_cost(decisions: usize) -> usize {
+/// Adds to the cost of one open reservation, whose piece covers all calls.
+fn in_piece(decisions: usize, add: impl Fn(&Reservation)) -> usize {
     with_node(|node| {
         let tokens = Configured::from(node.scope("tokens", MONTH));
-        let (decision, reservation) = now(tokens.meter("ann", metered::MAXIMUM)).expect("no owner");
+        let (decision, reservation) = now(tokens.meter("ann", decisions as u64 + 1)).expect("no owner");
         assert!(decision.allowed);
         repeat(&[()], decisions, |()| {
-            black_box(&reservation).add_cost(black_box(1));
+            add(black_box(&reservation));
             true
         })
     })
 }
 
-/// Creates requests, and sends them through a metered layer. Each holds the maximum, and gets a part of it back.
+/// Creates requests, and sends them through a metered layer. Each holds a piece, and gets a part of it back.
 fn metered_request(decisions: usize) -> usize {
     with_node(|node| {
         let service = RefCell::new(metered::service(node, true));

@@ -12,10 +12,10 @@ use tower::{Layer as _, Service, service_fn};
 use crate::plan::Customer;
 
 /// The tokens that each request holds.
-pub const MAXIMUM: u64 = 100;
+const PIECE: u64 = 100;
 
 /// Returns a service whose requests have a [`Customer`] as an extension. If `is_metered`, each answer adds one cost,
-/// which is below the maximum. Otherwise, each request costs 1.
+/// which is below a piece. Otherwise, each request costs 1.
 pub fn service(
     node: &Limiter,
     is_metered: bool,
@@ -29,5 +29,5 @@ pub fn service(
         request.extensions().get().inspect(|reservation: &&Reservation| reservation.add_cost(1));
         ready(Ok(Response::new(String::new())))
     });
-    RateLimitLayer::limits(if is_metered { month.meter(|_| MAXIMUM) } else { month }).layer(answer)
+    RateLimitLayer::limits(if is_metered { month.meter(|_| PIECE) } else { month }).layer(answer)
 }

@@ -28,4 +28,5 @@ mod slow_owners;
 mod socket_errors;
 mod stalls;
 mod starts;
+mod streams;
 mod wall_clocks;

@@ -4,7 +4,8 @@ use super::{Exact, Scope};
 
 /// The requests that this node has answered since it created a scope, by outcome; see [`Scope::stats`].
 ///
-/// Each request counts in one field, whatever its cost. Peeks, charges and refunds are no requests. These are left out:
+/// Each request counts in one field, whatever its cost. Peeks, charges, refunds and the further pieces of a
+/// stream are no requests. These are left out:
 ///
 /// - a request that this scope would admit, if another scope of the same [`check_all`](crate::Limiter::check_all) or
 ///   layer refuses it. Limits that a layer asks in turn, such as exact ones, count it as allowed;

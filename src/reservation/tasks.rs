@@ -1,6 +1,8 @@
-//! The tasks of corrections that a limiter does not answer immediately.
+//! The tasks of calls that a limiter does not answer immediately.
 
 use std::{
+    future::poll_fn,
+    mem::DropGuard,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -10,19 +12,19 @@ use tokio::{runtime::Handle, task::JoinHandle};
 use crate::spare_runtime::spare_runtime;
 
 /// Calls the limiters, which may need a runtime. The future awaits their answers.
-pub(crate) type Calls = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
+pub(crate) type Calls<T = ()> = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = T> + Send>> + Send>;
 
 /// The runtime in which a request was admitted, if any. It makes the corrections that begin outside of a runtime.
-#[derive(Clone, Default)]
-pub(crate) struct Home(Option<Handle>);
+#[derive(Clone)]
+pub(super) struct Home(Option<Handle>);
 
 impl Home {
-    pub(crate) fn current() -> Self {
+    pub(super) fn current() -> Self {
         Self(Handle::try_current().ok())
     }
 
     /// Spawns a task for the calls. If no runtime can start, skips them, so the reserved permits stay charged.
-    pub(crate) fn spawn(&self, calls: Calls) -> Settling {
+    pub(super) fn spawn(&self, calls: Calls) -> Settling {
         // The limiters get their calls before the task starts, so that `close` can wait for them.
         let is_thread_ending = match Handle::try_current() {
             Ok(current) => return Settling(vec![current.spawn(calls())]),
@@ -41,6 +43,39 @@ impl Home {
             }
         }
     }
+}
+
+/// Awaits a call. The call moves to a task only if this future is dropped while it waits, because the caller may block
+/// the thread on which a task would run.
+// Test: `disconnect_at_any_step_of_a_refusal_refunds_each_limit_once`.
+pub(crate) async fn finish_if_dropped<T: 'static>(call: Pin<Box<dyn Future<Output = T> + Send>>) -> T {
+    let mut call = DropGuard::new(call, |call| drop(in_background(Box::new(|| call))));
+    let answer = call.as_mut().await;
+    drop(DropGuard::dismiss(call));
+    answer
+}
+
+/// Makes the calls in a task, also outside of a runtime.
+pub(crate) fn in_background<T: 'static>(calls: Calls<T>) -> Settling {
+    let without_answer = |answer: Pin<Box<dyn Future<Output = T> + Send>>| async { drop(answer.await) };
+    Home::current().spawn(Box::new(move || Box::pin(without_answer(calls()))))
+}
+
+/// Awaits calls side by side, so that a failing store holds up no other limit. Returns the answers in their order.
+pub(crate) async fn all<F: Future>(calls: Vec<F>) -> Vec<F::Output> {
+    let mut calls: Vec<_> = calls.into_iter().map(|call| (Box::pin(call), None)).collect();
+    poll_fn(|context| {
+        let mut progress = Poll::Ready(());
+        for (call, answer) in calls.iter_mut().filter(|(_, answer)| answer.is_none()) {
+            match call.as_mut().poll(context) {
+                Poll::Ready(ready) => *answer = Some(ready),
+                Poll::Pending => progress = Poll::Pending,
+            }
+        }
+        progress
+    })
+    .await;
+    calls.into_iter().filter_map(|(_, answer)| answer).collect()
 }
 
 /// The future returned by [`Reservation::settle`](super::Reservation::settle). Dropping it does not cancel the correction.

@@ -1,7 +1,7 @@
 //! Tests of the examples, which run as processes, and of the recipe for CORS.
 //!
 //! `.ci/slow-tests` builds the examples and runs the tests. They need `redis-server`, `chromium` and `chromedriver`.
-//! Those in `stops` also need root, `ip` and `curl`.
+//! Those in `stops` also need root, `ip`, `curl` and `python3`.
 
 #![allow(
     clippy::unwrap_used,

@@ -63,7 +63,7 @@ fn first_free_success_causes_a_warning() {
         assert_eq!(warnings_after(0, get(async || [("grpc-status", "3")])).await, 0);
         assert_eq!(warnings_after(1, get(async || "not free")).await, 0);
         assert_eq!(warnings_after(0, get(async |_: Taken| "free")).await, 1);
-        assert!(log.text().contains(r#"makes such requests free limit="tokens""#), "{}", log.text());
+        assert!(log.text().contains(r#"without a cost; charging nothing limit="tokens""#), "{}", log.text());
     });
 }
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::{
     bucket::Decision,
     limiter::{OwnerTimeout, check::try_admit_all},
-    rate_limiter::{Consumed, RefundGuard},
+    reservation::{Hold, RefundGuard},
 };
 
 use super::waiter::{Each, Need};
@@ -44,7 +44,7 @@ pub(super) async fn try_admit_with_owners(needs: &[Need<'_>]) -> Result<Each<Dec
         if !decisions[at].allowed {
             return Ok(decisions);
         }
-        refunds.push(RefundGuard::new(Vec::from_iter(Consumed::of(handle.clone(), key.into(), cost, decisions[at]))));
+        refunds.push(RefundGuard::new(Hold::of(handle.clone(), key.into(), cost, decisions[at])));
     }
     let rest = Vec::from_iter(approximate.iter().map(|at| needs[*at]));
     for (at, decision) in approximate.into_iter().zip(try_admit_all(needs[0].scope.shared(), &rest)) {

@@ -35,7 +35,7 @@ enum Ending {
 
 use Ending::{Leaves, Stays};
 
-const ENDINGS: [(&str, Ending); 27] = [
+const ENDINGS: [(&str, Ending); 33] = [
     ("GET /40/ends", Stays { pays: 40 }),
     ("GET /600/ends", Stays { pays: 600 }),
     ("GET /1000000/ends", Leaves { after: 10 }),
@@ -47,6 +47,12 @@ const ENDINGS: [(&str, Ending); 27] = [
     ("GET /40/breaks", Stays { pays: 40 }),
     ("GET /0/breaks", Stays { pays: 0 }),
     ("GET /40/panics", Stays { pays: 40 }),
+    ("GET /spends/0/ends", Stays { pays: 0 }),
+    ("GET /spends/40/ends", Stays { pays: 40 }),
+    ("GET /spends/40/stalls", Leaves { after: 40 }),
+    ("GET /spends/600/ends", Stays { pays: 600 }),
+    ("GET /spends/600/breaks", Stays { pays: 600 }),
+    ("GET /spends/600/panics", Stays { pays: 600 }),
     ("GET /prompt_then_error", Stays { pays: 7 }),
     ("GET /prompt_then_panic", Stays { pays: 7 }),
     ("GET /reports_usage", Stays { pays: 9 }),

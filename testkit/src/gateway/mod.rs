@@ -32,7 +32,7 @@ use crate::virtual_net::{DELIVERY_TIME, ready_nodes};
 
 pub use endings::check_endings;
 
-/// The permits that a metered request holds.
+/// The permits that a metered request holds at first.
 pub const MAXIMUM: u64 = 500;
 pub const QUOTA: Quota = Quota::per_calendar(1_000_000, Window::Year);
 /// The time between two tokens.
@@ -113,6 +113,17 @@ pub fn metered_tokens(
     tokens(count, end).map(move |token| token.inspect(|_| reservation.add_cost(1)))
 }
 
+/// Streams [`tokens`], and spends each before it is sent. A failure breaks the stream.
+async fn spends(Extension(budget): Taken, Path((count, end)): Path<(usize, String)>) -> Body {
+    Body::from_stream(tokens(count, end).then(move |token| {
+        let budget = budget.clone();
+        async move {
+            let token = token?;
+            budget.spend(1).await.map(|()| token).map_err(io::Error::other)
+        }
+    }))
+}
+
 /// Returns a body of two [`tokens`] that holds the reservation, but adds no cost.
 pub fn forgetful(reservation: Taken, end: &str) -> Body {
     Body::from_stream(tokens(2, end.into()).map(move |token| {
@@ -137,9 +148,9 @@ pub async fn answer(Extension(reservation): Taken, Path((count, end)): Path<(usi
     Ok(Sse::new(events).keep_alive(KeepAlive::new()))
 }
 
-/// Returns a router with [`answer`] at paths such as `/40/ends`.
+/// Returns a router with [`answer`] at paths such as `/40/ends`. The stream of `/spends/40/ends` uses `spend`.
 pub fn model() -> Router {
-    Router::new().route("/{count}/{end}", get(answer))
+    Router::new().route("/{count}/{end}", get(answer)).route("/spends/{count}/{end}", get(spends))
 }
 
 /// Waits until the customer's count is `expected`. Panics if that takes more than 30 seconds.

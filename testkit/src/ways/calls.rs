@@ -11,7 +11,7 @@ use super::{
     layers,
     outcome::Seen,
     settings::AMPLE,
-    way::{Entry, Handle, Place, Play, Way},
+    way::{Costs, Entry, Handle, Place, Play, Way},
 };
 
 type Request = Pin<Box<dyn Future<Output = Seen>>>;
@@ -37,7 +37,7 @@ impl Caller {
 pub fn caller(way: Way, node: Limiter, both: [Handles; 2], clock: &Clock) -> Caller {
     let [limit, ample] = both.clone();
     match way.entry {
-        Entry::Check => Caller::new(async move |step| check(way.handle, &node, &limit, &step).await),
+        Entry::Check => Caller::new(async move |step| check(way, &node, &limit, &step).await),
         Entry::CheckAll if way.handle == Handle::Configured => Caller::new(async move |step| {
             let limits = in_place(way.place, &limit.configured, &ample.configured, &step);
             Seen::of(Configured::check_all_n(&limits).await)
@@ -66,11 +66,11 @@ pub fn caller(way: Way, node: Limiter, both: [Handles; 2], clock: &Clock) -> Cal
         Entry::OwnReserve => Caller::new(async move |step| {
             settle(limit.configured.reserve(&step.key, step.cost).await, step.real_cost).await
         }),
-        Entry::OwnMeter => Caller::new(async move |step| {
+        Entry::OwnMeter | Entry::OwnSpend => Caller::new(async move |step| {
             let Ok((decision, reservation)) = limit.configured.meter(&step.key, step.cost).await else {
                 return Seen::FAILED;
             };
-            deliver(way.play, reservation, step.real_cost).await;
+            deliver(way, reservation, &step).await;
             Seen::decided(decision)
         }),
         _ => match way.handle {
@@ -105,25 +105,32 @@ fn by_trait<L: RateLimiter + Clone + Send + Sync + 'static>(way: Way, [limit, am
     }
 }
 
-async fn check(handle: Handle, node: &Limiter, limit: &Handles, step: &Step) -> Seen {
-    match handle {
+async fn check(way: Way, node: &Limiter, limit: &Handles, step: &Step) -> Seen {
+    match way.handle {
         Handle::Limiter => Seen::decided(node.check_n(&step.key, step.cost)),
         Handle::Scope => Seen::decided(limit.scope.check_n(&step.key, step.cost)),
         Handle::Exact => Seen::of(limit.exact.check_n(&step.key, step.cost).await),
-        _ => check_and_correct(&limit.configured, step).await,
+        _ => check_and_correct(way, &limit.configured, step).await,
     }
 }
 
 /// The call of each reference. Where its way settles a reservation, it charges or refunds the difference.
-async fn check_and_correct(limit: &Configured, step: &Step) -> Seen {
+async fn check_and_correct(way: Way, limit: &Configured, step: &Step) -> Seen {
     let Step { key, cost, real_cost, .. } = step;
     let seen = Seen::of(if *cost == 1 { limit.check(key).await } else { limit.check_n(key, *cost).await });
-    if seen.is_admitted && real_cost > cost {
-        _ = limit.charge(key, real_cost - cost).await.unwrap();
-    } else if seen.is_admitted && real_cost < cost {
-        _ = limit.refund(key, cost - real_cost).await.unwrap();
+    if !seen.is_admitted || real_cost == cost {
+        return seen;
     }
-    seen
+    let corrected = if real_cost < cost {
+        limit.refund(key, cost - real_cost).await
+    } else if way.costs == Costs::Estimated || limit.call(Op::Peek, key, real_cost - cost).await.unwrap().allowed {
+        limit.charge(key, real_cost - cost).await
+    } else {
+        return seen;
+    };
+    let remaining = Seen::decided(corrected.unwrap()).remaining;
+    let is_shadowed = seen.cause.is_some_and(|cause| cause.is_shadowed);
+    if way.shows_real_cost && !is_shadowed { Seen { remaining, ..seen } } else { seen }
 }
 
 async fn until_ready(handle: Handle, node: &Limiter, limit: &Handles, key: &[u8]) -> Result<(), WaitError> {
@@ -173,12 +180,21 @@ async fn settle<E>(answer: Result<(Decision, Reservation), E>, cost: u64) -> See
     Seen::decided(decision)
 }
 
-/// Adds the cost of a metered request in two parts, and drops the reservation.
-pub async fn deliver(play: Play, reservation: Reservation, cost: u64) {
-    reservation.add_cost(cost / 2);
-    reservation.add_cost(cost - cost / 2);
+/// Names the cost of a metered request in two parts, and drops the reservation. The second part is the excess over the
+/// first piece, if there is one.
+pub async fn deliver(way: Way, reservation: Reservation, step: &Step) {
+    let first = if step.real_cost > step.cost { step.cost } else { step.real_cost / 2 };
+    let mut cost = 0;
+    for part in [first, step.real_cost - first] {
+        if !way.entry.spends() {
+            reservation.add_cost(part);
+        } else if reservation.spend(part).await.is_err() {
+            break;
+        }
+        cost += part;
+    }
     // A drop settles in a task, and only virtual time ensures that this task ends before the next request.
-    if play.is_in_real_time() {
+    if way.play.is_in_real_time() {
         reservation.settle(cost).await;
     }
 }

@@ -58,7 +58,7 @@ pub struct Step {
     /// The index of the node that gets the request.
     pub node: usize,
     pub cost: u64,
-    /// The cost after its correction. It differs only under [`Costs::Estimated`].
+    /// The cost after its correction. It differs only if the costs [are corrected](Costs::are_corrected).
     pub real_cost: u64,
 }
 
@@ -85,7 +85,7 @@ pub fn history(way: &Way) -> Vec<Step> {
         let client = *clients.choose(&mut random).unwrap();
         let node = random.random_range(0..nodes);
         let cost = if way.costs == Costs::One { 1 } else { *COSTS.choose(&mut random).unwrap() };
-        let real_cost = if way.costs == Costs::Estimated { random.random_range(cost - 1..=cost + 1) } else { cost };
+        let real_cost = if way.costs.are_corrected() { random.random_range(cost - 1..=cost + 1) } else { cost };
         Step { real_cost, ..step(client, node, cost) }
     };
     (0..REQUESTS).map(draw_step).collect()

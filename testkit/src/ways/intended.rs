@@ -2,7 +2,7 @@
 
 use super::{
     outcome::Aspect,
-    way::{Costs, Entry, Feature, Handle, Mode, Place, Play, Way},
+    way::{Entry, Feature, Handle, Mode, Place, Play, Way},
 };
 
 /// A difference between some ways and `Configured::check`.
@@ -71,14 +71,14 @@ pub const INTENDED: &[Intended] = &[
         what: "a refund in the debt of shadow mode can remove other permits",
         page: "`Scope::set_shadow`",
         plays: &[Play::Cluster],
-        applies: |way| way.feature == Feature::Shadow && way.costs == Costs::Estimated,
+        applies: |way| way.feature == Feature::Shadow && way.costs.are_corrected(),
         effect: Effect::Ignores(&[Aspect::Counts]),
     },
     Intended {
         what: "unlike a settlement, the plain refund of the reference can reach other requests",
         page: "`Limiter::refund`",
         plays: &[Play::Cluster],
-        applies: |way| way.mode == Mode::MostlyLocal && way.costs == Costs::Estimated,
+        applies: |way| way.mode == Mode::MostlyLocal && way.costs.are_corrected(),
         effect: Effect::Like(|reference| reference.mode = Mode::Exact),
     },
     Intended {

@@ -26,7 +26,7 @@ pub fn caller<L: RateLimiter + Clone + Send + Sync + 'static>(way: Way, limit: L
     let [limit, ample] = [limit, ample].map(|limiter| Limit::new(limiter, Extractor(way.feature)).cost(cost));
     match (way.entry, way.place) {
         (Entry::LayerReserve, _) => through_layer(way, limit.reserve(cost)),
-        (Entry::LayerMeter, _) => through_layer(way, limit.meter(cost)),
+        (Entry::LayerMeter | Entry::LayerSpend, _) => through_layer(way, limit.meter(cost)),
         (_, Place::Alone) => through_layer(way, limit),
         (_, Place::First) => through_layer(way, limit.and(ample)),
         (_, Place::Last | Place::AfterExact) => through_layer(way, ample.and(limit)),
@@ -86,10 +86,10 @@ fn request(feature: Feature, step: Step) -> Request<()> {
 /// Answers with status 401, which each `ByResponse` of these layers counts.
 async fn handle(way: Way, mut request: Request<()>) -> Result<Response<String>, Infallible> {
     let extensions = request.extensions_mut();
-    let real_cost = extensions.get::<Step>().unwrap().real_cost;
+    let step = extensions.remove::<Step>().unwrap();
     match extensions.remove::<Reservation>() {
-        Some(reservation) if way.entry == Entry::LayerMeter => deliver(way.play, reservation, real_cost).await,
-        Some(reservation) => reservation.settle(real_cost).await,
+        Some(reservation) if way.entry == Entry::LayerReserve => reservation.settle(step.real_cost).await,
+        Some(reservation) => deliver(way, reservation, &step).await,
         None => {}
     }
     let is_shadowed = extensions.get::<Vec<Decision>>().into_iter().flatten().any(|decision| decision.shadowed);

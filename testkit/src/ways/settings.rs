@@ -6,7 +6,7 @@ use peerlimit::{Quota, Rules, Scope, Window, keys::KeyKind};
 
 use super::{
     history::Key,
-    way::{Feature, Kind, Mode, Naming, Place, Play, Way},
+    way::{Costs, Feature, Kind, Mode, Naming, Place, Play, Way},
 };
 
 pub const PLAN: &str = "pro";
@@ -23,7 +23,7 @@ const LONGEST_BAN: Duration = Duration::from_hours(2);
 /// Returns a quota of the way's kind.
 ///
 /// No permit returns within 80 ms of a request, so the time that a call takes changes no answer. No permit returns at
-/// all in real time, or to a bucket whose count gossip may delay.
+/// all in real time, to a bucket whose count gossip may delay, or to a `spend`, which would wait for it.
 pub fn quota(way: &Way, limit: u64) -> Quota {
     quota_text(way, limit).parse().unwrap()
 }
@@ -34,7 +34,8 @@ fn quota_text(way: &Way, limit: u64) -> String {
         Kind::Fixed => ("fixed", "10s"),
         Kind::Sliding => ("sliding", "10s"),
     };
-    let is_long = way.play.is_in_real_time() || (way.play, way.kind) == (Play::Cluster, Kind::Bucket);
+    let is_delayed = (way.play, way.kind) == (Play::Cluster, Kind::Bucket);
+    let is_long = way.play.is_in_real_time() || is_delayed || way.costs == Costs::Spent;
     format!("{limit} per {kind} {}", if is_long { "20d" } else { short_period })
 }
 

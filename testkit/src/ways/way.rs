@@ -151,6 +151,8 @@ dimension! {
         OwnReserve,
         /// `Configured::meter`.
         OwnMeter,
+        /// `Configured::meter`, and then `spend`.
+        OwnSpend,
         /// `RateLimiter::decide`.
         Decide,
         /// `RateLimiter::call_now`, and `decide` if that has no answer.
@@ -164,6 +166,8 @@ dimension! {
         LayerReserve,
         /// A layer with `Limit::meter`.
         LayerMeter,
+        /// A layer with `Limit::meter`, and then `spend`.
+        LayerSpend,
         /// A layer with `ByResponse::refund_server_errors`.
         LayerRefunds,
         /// A layer with `ByResponse::count_failures`.
@@ -200,6 +204,8 @@ pub struct Way {
     /// Whether the rules of [`Feature::Lockout`] have their lockout. `false` in the reference of a call that starts none.
     pub locks_out: bool,
     pub costs: Costs,
+    /// Whether the remaining permits are those after the correction of the cost, as in the headers of a layer.
+    pub shows_real_cost: bool,
 }
 
 /// The costs of a history. A reference has the costs of its way.
@@ -209,6 +215,8 @@ pub enum Costs {
     Mixed,
     /// Mixed, and corrected after the admission.
     Estimated,
+    /// Like `Estimated`, but a request gets more than its first cost only if the key has that much left.
+    Spent,
 }
 
 impl Play {
@@ -315,7 +323,15 @@ impl Entry {
     }
 
     pub fn reserves(self) -> bool {
-        matches!(self, Self::OwnReserve | Self::OwnMeter | Self::Reserve | Self::LayerReserve | Self::LayerMeter)
+        matches!(self, Self::OwnReserve | Self::OwnMeter | Self::OwnSpend | Self::Reserve) || self.reserves_in_layer()
+    }
+
+    fn reserves_in_layer(self) -> bool {
+        matches!(self, Self::LayerReserve | Self::LayerMeter | Self::LayerSpend)
+    }
+
+    pub fn spends(self) -> bool {
+        matches!(self, Self::OwnSpend | Self::LayerSpend)
     }
 
     fn takes_several_limits(self) -> bool {
@@ -350,6 +366,7 @@ impl Way {
                 uses_store: play.needs_stores(),
                 locks_out: true,
                 costs: Costs::of(play, kind, entry),
+                shows_real_cost: entry.reserves_in_layer(),
             }
         };
         iter::repeat_with(draw_one).filter(|way| way.has_method() && way.can_be_set_up())
@@ -384,7 +401,9 @@ impl Way {
             }
             Entry::UntilAllReady => handle.is_synchronous(),
             Entry::CheckAll => handle.is_synchronous() || handle == Handle::Configured,
-            Entry::OwnPeekAndCharge | Entry::OwnReserve | Entry::OwnMeter => handle == Handle::Configured,
+            Entry::OwnPeekAndCharge | Entry::OwnReserve | Entry::OwnMeter | Entry::OwnSpend => {
+                handle == Handle::Configured
+            }
             _ => true,
         }
     }
@@ -408,11 +427,17 @@ impl Way {
 }
 
 impl Costs {
+    pub fn are_corrected(self) -> bool {
+        matches!(self, Self::Estimated | Self::Spent)
+    }
+
     fn of(play: Play, kind: Kind, entry: Entry) -> Self {
         // Memcached counts refused requests, so it has no single right result for mixed costs.
         let is_memcached = play == Play::Bare && kind == Kind::Fixed;
         if play.is_at_once() || is_memcached || !entry.takes_cost() {
             Self::One
+        } else if entry.spends() {
+            Self::Spent
         } else if entry.reserves() {
             Self::Estimated
         } else {

@@ -6,7 +6,7 @@ use std::{pin::pin, sync::Arc};
 
 use axum::{Router, body::Body, http::StatusCode, routing::get};
 use peerlimit::{
-    Configured, Limiter,
+    Configured, Limiter, Reservation,
     http::{InFlightLayer, key},
 };
 use peerlimit_testkit::{
@@ -79,7 +79,7 @@ fn clients_that_leave_while_the_model_thinks_pay_their_tokens_and_end_its_stream
 }
 
 #[test]
-fn success_without_a_cost_pays_the_maximum_and_warns_once() {
+fn success_whose_reservation_no_handler_has_kept_is_free_and_warns_once() {
     in_virtual_time(async {
         let log = Log::default();
         let _capture = log.capture_thread_up_to(tracing::Level::WARN);
@@ -89,25 +89,68 @@ fn success_without_a_cost_pays_the_maximum_and_warns_once() {
             .route("/stream", get(async |taken: Taken| forgetful(taken, "ends")))
             .route("/sized_stream", get(async |taken: Taken| ([("content-length", "10")], forgetful(taken, "ends"))))
             .route("/broken_stream", get(async |taken: Taken| forgetful(taken, "breaks")))
-            .route("/untaken_stream", get(async || Body::from_stream(tokens(2, "stalls".into()))))
+            .route("/spends_nothing", get(async |taken: Taken| taken.spend(0).await.unwrap()))
+            .route("/untaken_stream", get(async || Body::from_stream(tokens(2, "ends".into()))))
             .route("/upgrade", get(async || StatusCode::SWITCHING_PROTOCOLS));
+        let cached = Gateway::serve(app.clone().layer(metering(limit.clone()).cost_if_untaken(0)));
         let gateway = Gateway::serve(app.layer(metering(limit.clone())));
 
-        gateway.send("GET /broken_stream", "ann").await.read_to_end().await;
-        assert_count(&limit, "ann", 0).await;
+        cached.send("GET /whole", "ann").await.read_to_end().await;
+        for request in ["GET /stream", "GET /sized_stream", "GET /broken_stream", "GET /spends_nothing", "HEAD /whole"]
+        {
+            gateway.send(request, "ann").await.read_to_end().await;
+        }
         assert_eq!(log.text(), "");
 
-        for request in ["GET /whole", "GET /stream", "GET /sized_stream", "GET /upgrade"] {
-            gateway.send(request, request).await.read_to_end().await;
-            assert_count(&limit, request, MAXIMUM).await;
+        for request in ["GET /upgrade", "GET /whole", "GET /untaken_stream"] {
+            gateway.send(request, "ann").await.read_to_end().await;
+            let log = log.text();
+            assert_eq!(log.lines().count(), 1, "{log}");
+            assert!(log.contains("without a cost; charging nothing") && log.contains("month"), "{log}");
         }
-        gateway.send("GET /untaken_stream", "bob").await.read_tokens(2).await;
-        assert_count(&limit, "bob", MAXIMUM).await;
+        assert_count(&limit, "ann", 0).await;
+    });
+}
 
+fn check_warning_of_late_cost(name_cost: fn(&Reservation, u64)) {
+    in_virtual_time(async {
+        let log = Log::default();
+        let _capture = log.capture_thread_up_to(tracing::Level::WARN);
+        let limiter = Limiter::local(QUOTA);
+        let limit = Configured::from(limiter.scope("month", QUOTA));
+        let (_, refused) = limit.meter("ann", u64::MAX).await.unwrap();
+        let (_, closed) = limit.meter("bob", MAXIMUM).await.unwrap();
+        let (_, settled) = limit.meter("ann", MAXIMUM).await.unwrap();
+        for reservation in [&settled, &settled, &refused] {
+            reservation.settle(41).await;
+        }
+        limiter.close().await;
+        name_cost(&refused, 440);
+        name_cost(&closed, 440);
+        assert_eq!(log.text(), "");
+
+        name_cost(&settled, 150);
+        name_cost(&settled, 440);
         let log = log.text();
         assert_eq!(log.lines().count(), 1, "{log}");
-        assert!(log.contains("succeeded without a cost; charging the maximum") && log.contains("month"), "{log}");
+        assert!(log.contains("ignoring a cost that follows the settlement") && log.contains("settled=41"), "{log}");
+        assert_count(&limit, "ann", 41).await;
     });
+}
+
+#[test]
+fn second_settlement_warns_once() {
+    check_warning_of_late_cost(|reservation, cost| drop(reservation.settle(cost)));
+}
+
+#[test]
+fn cost_that_is_added_after_the_settlement_warns_once() {
+    check_warning_of_late_cost(Reservation::add_cost);
+}
+
+#[test]
+fn cost_that_is_set_after_the_settlement_warns_once() {
+    check_warning_of_late_cost(Reservation::set_cost_if_dropped);
 }
 
 /// In a shared process, the close of another limiter could free the accounts on its own thread.

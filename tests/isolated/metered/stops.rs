@@ -3,15 +3,18 @@
 use std::{
     convert::Infallible,
     future::pending,
+    io,
+    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use axum::{Router, body::Body, routing::get};
+use axum::{Router, body::Body, http::StatusCode, routing::get};
 use peerlimit::{Configured, Limiter, RateLimiter as _};
 use peerlimit_testkit::gateway::{
     Client, Gateway, Kind, MAXIMUM, PACE, QUOTA, Taken, assert_count, metering, model, panic_silently, tokens,
 };
+use peerlimit_testkit::http::now;
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt as _;
 
@@ -35,7 +38,7 @@ async fn open_streams(gateway: &Gateway) -> Vec<(String, Client)> {
     let mut streams = Vec::new();
     for number in 0..8 {
         let customer = format!("customer {number}");
-        let mut client = gateway.send("GET /1000000/ends", &customer).await;
+        let mut client = gateway.send("GET /spends/1000000/ends", &customer).await;
         client.read_tokens(20).await;
         streams.push((customer, client));
     }
@@ -97,18 +100,19 @@ fn streams_send_no_more_after_a_panic_of_the_service() {
 fn stream_that_is_cut_off_does_not_look_complete() {
     in_virtual_time(async {
         let (limiter, own) = local();
-        let mut client = Gateway::serve(model().layer(metering(own))).send("GET /1/ends_later", "ann").await;
+        let mut client = Gateway::serve(model().layer(metering(own))).send("GET /spends/40/ends", "ann").await;
         client.read_tokens(1).await;
         stop(&limiter).await;
-        assert!(timeout(SECOND, client.read_to_end()).await.is_err());
+        let text = client.read_to_end().await.text();
+        assert!(text.ends_with("token\r\n"), "the last chunk must be missing: {text}");
     });
 }
 
 /// The stream itself drops the call of `run`, as another thread can at any time.
 #[test]
-fn token_is_sent_only_if_it_was_added_before_a_stop_in_the_middle_of_its_poll() {
+fn token_is_sent_only_if_it_was_spent_before_a_stop_in_the_middle_of_its_poll() {
     in_virtual_time(async {
-        for (is_added_first, expected) in [(true, 3), (false, 2)] {
+        for (is_spent_first, expected) in [(true, 3), (false, 2)] {
             let (limiter, own) = local();
             let mut running =
                 Box::pin(async move { limiter.run::<Infallible>(SECOND, async |_| pending().await).await });
@@ -116,13 +120,18 @@ fn token_is_sent_only_if_it_was_added_before_a_stop_in_the_middle_of_its_poll() 
             let running = Arc::new(Mutex::new(Some(running)));
             let answer = async move |reservation: Taken| {
                 let mut number = 0;
+                let spend = move |cost| now(pin!(reservation.spend(cost))).map_err(io::Error::other);
                 Body::from_stream(tokens(10, "ends".into()).map(move |token| {
                     number += 1;
-                    reservation.add_cost(u64::from(is_added_first));
+                    if is_spent_first {
+                        spend(1)?;
+                    }
                     if number == 3 {
                         *running.lock().unwrap() = None;
                     }
-                    reservation.add_cost(u64::from(!is_added_first));
+                    if !is_spent_first {
+                        spend(1)?;
+                    }
                     token
                 }))
             };
@@ -136,19 +145,19 @@ fn token_is_sent_only_if_it_was_added_before_a_stop_in_the_middle_of_its_poll() 
 }
 
 #[test]
-fn whole_answer_is_sent_only_if_its_cost_was_added_before_the_stop() {
+fn whole_answer_is_sent_only_if_its_cost_was_spent_before_the_stop() {
     in_virtual_time(async {
         let (node, own, peer) = Kind::Approximate.cluster().await;
         let adds_first = async |reservation: Taken| {
-            reservation.add_cost(1);
+            reservation.spend(1).await?;
             sleep(SECOND).await;
-            "token"
+            Ok::<_, StatusCode>("token")
         };
         let adds_last = async |reservation: Taken| {
             sleep(SECOND).await;
-            reservation.add_cost(1);
+            reservation.spend(1).await?;
             sleep(SECOND).await;
-            "token"
+            Ok::<_, StatusCode>("token")
         };
         let app = Router::new().route("/first", get(adds_first)).route("/last", get(adds_last));
         let gateway = Gateway::serve(app.layer(metering(own)));
@@ -172,12 +181,12 @@ fn stream_that_begins_after_the_stop_sends_nothing_until_the_next_run() {
         let (limiter, own) = local();
         let gateway = Gateway::serve(model().layer(metering(own.clone())));
         stop(&limiter).await;
-        let client = gateway.send("GET /40/ends", "ann").await;
+        let client = gateway.send("GET /spends/40/ends", "ann").await;
         assert_count(&own, "ann", 0).await;
         assert_eq!(client.hang_up().await.tokens(), 0);
 
         let serve = async |_| {
-            gateway.send("GET /40/ends", "ann").await.read_tokens(40).await;
+            gateway.send("GET /spends/40/ends", "ann").await.read_tokens(40).await;
             Ok::<_, Infallible>(())
         };
         timeout(SECOND, limiter.run(SECOND, serve)).await.unwrap().unwrap();

@@ -8,7 +8,8 @@ use std::{
 };
 
 use peerlimit::{
-    Call, Decider, Decision, DynRateLimiter, Limiter, Op, Policy, RateLimiter as _, Scope, stores::failover::Failover,
+    Answer, Call, Decider, Decision, DynRateLimiter, Limiter, Op, Policy, RateLimiter as _, Reservation, Scope,
+    SpendError, stores::failover::Failover,
 };
 use peerlimit_testkit::{
     gateway::{Gateway, Kind, MAXIMUM, QUOTA, assert_count, metering, model},
@@ -96,6 +97,89 @@ async fn close_reaches_reservations_behind_wrappers() {
     }
     limiter.close().await;
     assert_eq!(wrappers.map(|(key, _)| limiter.usage(key).used), [3; 3]);
+}
+
+/// A wrapper that ends a stream at its next immediate call.
+#[derive(Clone)]
+struct Ending(Scope, Arc<Mutex<Option<Reservation>>>, fn(Reservation));
+
+impl Decider for Ending {
+    type Error = <Scope as Decider>::Error;
+    type Deciding = <Scope as Decider>::Deciding;
+
+    fn answer(&self, key: &[u8], call: Call) -> Self::Deciding {
+        self.0.answer(key, call)
+    }
+
+    fn answer_now(&self, key: &[u8], call: Call) -> Option<Result<Decision, Self::Error>> {
+        let stream = self.1.lock().unwrap().take();
+        stream.map(self.2);
+        self.0.answer_now(key, call)
+    }
+
+    fn describe(&self, key: Option<&[u8]>) -> Policy {
+        self.0.describe(key)
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.0.refund_clock()
+    }
+}
+
+#[tokio::test]
+async fn wrapper_may_settle_its_reservation_during_a_close() {
+    let ends: [fn(Reservation); 2] = [drop, |stream| drop(stream.settle(6))];
+    for end in ends {
+        let limiter = Limiter::local(QUOTA);
+        let wrapper = Ending(limiter.default_scope().clone(), Arc::default(), end);
+        let (_, stream) = wrapper.reserve(b"ann", 500).await.unwrap();
+        stream.add_cost(6);
+        *wrapper.1.lock().unwrap() = Some(stream);
+        limiter.close().await;
+        assert_eq!(limiter.usage("ann").used, 6);
+    }
+}
+
+/// A store that performs each call at once, but answers later.
+#[derive(Clone)]
+struct Distant(Scope);
+
+impl Decider for Distant {
+    type Error = <Scope as Decider>::Error;
+    type Deciding = Answer<Self::Error>;
+
+    fn answer(&self, key: &[u8], call: Call) -> Self::Deciding {
+        let answer = self.0.answer(key, call);
+        Box::pin(async {
+            sleep(SECOND / 10).await;
+            answer.await
+        })
+    }
+
+    fn answer_now(&self, _: &[u8], _: Call) -> Option<Result<Decision, Self::Error>> {
+        None
+    }
+
+    fn describe(&self, key: Option<&[u8]>) -> Policy {
+        self.0.describe(key)
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.0.refund_clock()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_refunds_the_pieces_that_are_under_way() {
+    let limiter = Limiter::local(QUOTA);
+    let (_, budget) = Distant(limiter.default_scope().clone()).reserve(b"ann", 50).await.unwrap();
+    budget.spend(50).await.unwrap();
+    let spending = tokio::spawn(async move { budget.spend(1).await });
+    sleep(SECOND / 100).await;
+    assert_eq!(limiter.usage("ann").used, 100);
+    limiter.close().await;
+    assert_eq!(limiter.usage("ann").used, 50);
+    assert_eq!(spending.await.unwrap(), Err(SpendError::Ended));
 }
 
 /// A wrapper that records the thread of each refund. During the first one, another thread closes another limiter.

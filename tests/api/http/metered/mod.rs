@@ -2,7 +2,9 @@
 
 mod closing;
 mod protocols;
+mod responses;
 mod samples;
+mod spending;
 
 use std::time::Duration;
 
@@ -101,11 +103,11 @@ async fn cost_if_untaken_applies_only_to_the_estimate() {
     assert_eq!(costs(&gateway, "GET /40/ends", &limiters).await, [40, 40]);
     assert_eq!(costs(&gateway, "GET /0/ends", &limiters).await, [0, 300]);
     assert_eq!(costs(&gateway, "GET /absent", &limiters).await, [0, 0]);
-    assert_eq!(costs(&gateway, "GET /forgets", &limiters).await, [MAXIMUM, 0]);
+    assert_eq!(costs(&gateway, "GET /forgets", &limiters).await, [0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_is_watched_after_its_head_has_waited_for_a_store() {
+async fn stream_costs_its_tokens_after_its_head_has_waited_for_a_store() {
     let limiters = [(); 2].map(|()| Limiter::local(QUOTA));
     let metered = by_customer(DynRateLimiter::new(limiters[0].clone())).meter(|_| MAXIMUM);
     let stored = by_customer(DynRateLimiter::new(Store::new(limiters[1].clone())));
@@ -114,22 +116,25 @@ async fn stream_is_watched_after_its_head_has_waited_for_a_store() {
         Gateway::serve(model().route("/forgets", get(async |taken: Taken| forgetful(taken, "ends"))).layer(layer));
     assert_eq!(costs(&gateway, "GET /40/ends", &limiters).await, [40, 1]);
     assert_eq!(costs(&gateway, "GET /0/is_down", &limiters).await, [0, 1]);
-    assert_eq!(costs(&gateway, "GET /forgets", &limiters).await, [MAXIMUM, 1]);
+    assert_eq!(costs(&gateway, "GET /forgets", &limiters).await, [0, 1]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn keep_alive_comments_are_content_that_needs_a_cost() {
-    let silent = async |reservation: Taken, Path(adds_zero): Path<bool>| {
-        if adds_zero {
-            reservation.add_cost(0);
-        }
+async fn stream_without_a_token_and_a_cached_answer_are_free() {
+    let silent = async |reservation: Taken| {
         let events = metered_tokens(reservation.0, 0, "ends_later".into()).map(|token| token.map(|_| Event::default()));
         Sse::new(events).keep_alive(KeepAlive::new().interval(PACE / 2))
     };
+    let one_event = async |reservation: Taken, Path(data): Path<String>| {
+        let events = metered_tokens(reservation.0, 0, "ends".into()).map(|token| token.map(|_| Event::default()));
+        Sse::new(tokio_stream::once(Ok(Event::default().data(data))).chain(events))
+    };
+    let app = Router::new().route("/keep_alive", get(silent)).route("/event/{data}", get(one_event));
     let limiters = [Limiter::local(QUOTA)];
-    let gateway = Gateway::serve(Router::new().route("/{adds_zero}", get(silent)).layer(metering(limiters[0].clone())));
-    assert_eq!(costs(&gateway, "GET /false", &limiters).await, [MAXIMUM]);
-    assert_eq!(costs(&gateway, "GET /true", &limiters).await, [0]);
+    let gateway = Gateway::serve(app.route("/cached", get("an answer")).layer(metering(limiters[0].clone())));
+    for request in ["GET /keep_alive", "GET /event/error", "GET /event/[DONE]", "GET /cached"] {
+        assert_eq!(costs(&gateway, request, &limiters).await, [0], "{request}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,10 +142,10 @@ async fn answered_preflight_is_free() {
     let limit = local();
     let app = Router::new()
         .route("/cors", get(()).options([("access-control-allow-methods", "GET")]))
-        .route("/any_method", any("an answer"));
+        .route("/any_method", any(async |reservation: Taken| reservation.add_cost(7)));
     let gateway = Gateway::serve(app.layer(metering(limit.clone())));
     let fields = "connection: close\r\norigin: https://example.com\r\naccess-control-request-method: GET";
-    for (request, cost) in [("OPTIONS /cors", 0), ("OPTIONS /any_method", MAXIMUM)] {
+    for (request, cost) in [("OPTIONS /cors", 0), ("OPTIONS /any_method", 7)] {
         gateway.send_with(request, request, fields).await.read_to_end().await;
         assert_count(&limit, request, cost).await;
     }

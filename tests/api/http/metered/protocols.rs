@@ -137,7 +137,7 @@ async fn compressed_stream_costs_its_tokens() {
             ("/40/breaks", 40, 40),
             ("/40/stalls", 40, 40),
             ("/0/stalls", 0, 0),
-            ("/forgets", 2, MAXIMUM),
+            ("/forgets", 2, 0),
         ] {
             let mut response = client.get(path).await.unwrap();
             assert_eq!(response.headers()["content-encoding"], "gzip");
@@ -296,7 +296,7 @@ async fn tonic_stream_costs_its_messages() {
         ("0 breaks", (0, Code::Unknown), 0),
         ("40 stalls", (40, Code::Cancelled), 40),
         ("0 stalls", (0, Code::Cancelled), 0),
-        ("2 ends forgets", (2, Code::Ok), MAXIMUM),
+        ("2 ends forgets", (2, Code::Ok), 0),
         ("2 breaks forgets", (2, Code::Unknown), 0),
     ] {
         assert_eq!(receive(client.watch(call(text)).await.unwrap().into_inner()).await, received, "{text}");

@@ -1,13 +1,30 @@
-use std::io;
+use axum::response::{IntoResponse, sse::{Event, Sse}};
+use axum::{Extension, http::StatusCode};
+use futures_util::{Stream, StreamExt as _, stream};
+use peerlimit::{Reservation, SpendError};
 
-use axum::{Extension, http::StatusCode, response::{IntoResponse, sse::{Event, Sse}}};
-use peerlimit::Reservation;
-use tokio_stream::{Stream, StreamExt as _};
-
-async fn answer(reservation: Extension<Reservation>) -> Result<impl IntoResponse, StatusCode> {
-    let tokens = ask_model().await.map_err(|_| StatusCode::BAD_GATEWAY)?;
-    Ok(Sse::new(tokens.map(move |token| {
-        reservation.add_cost(1);
-        Ok::<_, io::Error>(Event::default().data(token))
+async fn answer(
+    Extension(budget): Extension<Reservation>,
+    prompt: String,
+) -> Result<impl IntoResponse, StatusCode> {
+    budget.spend(count_tokens(&prompt)).await?;
+    let Ok(tokens) = ask_model(prompt).await else {
+        budget.settle(0); // the prompt is free
+        return Err(StatusCode::BAD_GATEWAY);
+    };
+    Ok(Sse::new(stream::unfold(Some((tokens, budget)), async |open| {
+        let (mut tokens, budget) = open?;
+        let token = tokens.next().await?;
+        let event = Event::default();
+        Some(match budget.spend(1).await {
+            Ok(()) => (Ok(event.data(token)), Some((tokens, budget))),
+            Err(SpendError::Refused(_)) => (Ok(event.event("refused").data("limit")), None),
+            // Breaks the connection, so that the answer does not look complete.
+            Err(error) => (Err(error), None),
+        })
     })))
+}
+
+fn count_tokens(text: &str) -> u64 { // stands in for your tokenizer
+    text.split_whitespace().count() as u64
 }

@@ -1,4 +1,4 @@
 /// Stands in for your provider.
-async fn ask_model() -> io::Result<impl Stream<Item = &'static str>> {
-    Ok(tokio_stream::iter(["an", "answer"]))
+async fn ask_model(_prompt: String) -> std::io::Result<impl Stream<Item = String> + Unpin> {
+    Ok(stream::iter(["an".into(), "answer".into()]))
 }

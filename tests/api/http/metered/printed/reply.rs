@@ -1,12 +1,12 @@
-use peerlimit::{Configured, OwnerTimeout};
+use std::error::Error;
 
-async fn reply(tokens: &Configured, user: &str, parts: &[&str]) -> Result<bool, OwnerTimeout> {
-    let (decision, reservation) = tokens.meter(user, 500).await?;
-    if decision.allowed {
-        for part in parts {
-            println!("{part}"); // stands in for `socket.send(part).await?`
-            reservation.add_cost(1);
-        }
+use peerlimit::Configured;
+
+async fn reply(month: &Configured, user: &str, parts: &[&str]) -> Result<(), Box<dyn Error>> {
+    let (_, budget) = month.meter(user, 50).await?;
+    for part in parts {
+        budget.spend(1).await?; // also fails if `meter` was refused
+        println!("{part}"); // stands in for `socket.send(part).await?`
     }
-    Ok(decision.allowed)
+    Ok(())
 }
