@@ -34,7 +34,6 @@ use std::{
 
 use axum::{
     Extension, Router,
-    body::Bytes,
     extract::{Path, RawQuery, Request, State},
     http::{HeaderMap, StatusCode, header},
     middleware::map_request_with_state,
@@ -46,24 +45,21 @@ use parking_lot::RwLock;
 use peerlimit::{
     Configured, InFlight, InvalidSetting, Limiter, OnTimeout, OwnerTimeout, Quota, Reservation, Rules, Scope,
     ScopeError, Secrets, StaticDiscoverer, Usage,
-    http::{InFlightLayer, Limit, MissingKey, RateLimitLayer, Refusal, RequestHead},
+    http::{InFlightLayer, Limit, MissingKey, RateLimitLayer},
     keys,
     stores::redis::Redis,
 };
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-/// How long open requests may take after a signal. It must cover the longest request, because a request that is
-/// cut off pays the estimate.
+/// How long open requests may take after a signal. It must cover the longest request.
 const DRAIN: Duration = Duration::from_secs(5);
 /// The name of each plan, its requests a minute, and its tokens a month.
 const PLANS: [(&str, u64, u64); 3] = [("free", 10, 2_000), ("pro", 600, 1_000_000), ("max", 6_000, 20_000_000)];
-/// The tokens that a request reserves.
-const ESTIMATE: u64 = 500;
+/// The tokens that a request holds before its handler runs.
+const PIECE: u64 = 50;
 /// How long a request waits for the owner of its key, or for Redis.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest `Retry-After` of a spent quota. A settlement or an upgrade can free tokens before the month ends.
-const LONGEST_WAIT: Duration = Duration::from_mins(1);
 
 #[derive(Parser)]
 struct Settings {
@@ -224,11 +220,7 @@ fn router(service: Arc<Service>) -> Router {
     let tokens = Limit::from_extension(|customer: &Customer| Ok(customer.tokens.clone()));
     // Only the members of a team have this extension.
     let team_tokens = Limit::from_extension(|TeamTokens(count)| Ok(count.clone())).missing_key(MissingKey::Exempt);
-    let quotas =
-        RateLimitLayer::limits(requests.and(tokens.reserve(|_| ESTIMATE)).and(team_tokens.reserve(|_| ESTIMATE)))
-            .cost_if_untaken(0)
-            .max_retry_after(LONGEST_WAIT)
-            .refuse_with(discourage_retries);
+    let quotas = RateLimitLayer::limits(requests.and(tokens.meter(|_| PIECE)).and(team_tokens.meter(|_| PIECE)));
     let answers = service.answers.clone();
     let in_flight =
         InFlightLayer::from_extension(move |customer: &Customer| Ok((answers.clone(), customer.requests.1.clone())));
@@ -240,15 +232,6 @@ fn router(service: Arc<Service>) -> Router {
         .route("/upgrade", post(upgrade))
         .route("/reset/{user}", post(reset))
         .with_state(service)
-}
-
-/// Marks the refusal of a spent or fully reserved month. Some SDKs would otherwise retry for minutes.
-fn discourage_retries(head: &RequestHead<'_>, refusal: &Refusal<'_>) -> Response<Bytes> {
-    let mut response = refusal.response(head);
-    if matches!(refusal, Refusal::Limited { decision, .. } if decision.retry_after == Some(LONGEST_WAIT)) {
-        response.headers_mut().insert("x-should-retry", header::HeaderValue::from_static("false"));
-    }
-    response
 }
 
 /// Stands for the verification of a token: here, the bearer token is the user's name.
@@ -266,15 +249,13 @@ async fn authenticate(service: State<Arc<Service>>, mut request: Request) -> Res
     Ok(request)
 }
 
-/// Generates an answer of `n` tokens for the query `tokens=n`. A client that disconnects pays the estimate.
-async fn answer(reservation: Extension<Reservation>, query: RawQuery) -> String {
-    // Otherwise `cost_if_untaken` would make an early return free.
-    reservation.set_cost_if_dropped(ESTIMATE);
+/// Generates an answer of `n` tokens for the query `tokens=n`. If they exceed a month, the layer sends its refusal.
+async fn answer(budget: Extension<Reservation>, query: RawQuery) -> Result<String, StatusCode> {
     let length = query.0.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100_u64);
+    budget.spend(length).await?;
     // Stands for the work of a language model.
     tokio::time::sleep(Duration::from_micros(length)).await;
-    reservation.settle(length).await;
-    format!("an answer of {length} tokens\n")
+    Ok(format!("an answer of {length} tokens\n"))
 }
 
 async fn usage(Extension(customer): Extension<Customer>) -> Result<String, Rejection> {

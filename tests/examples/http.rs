@@ -251,15 +251,18 @@ async fn tokens_example_charges_only_streamed_tokens() {
         assert!(length > 0, "closed after {received:?}");
         received.push_str(std::str::from_utf8(&buffer[..length]).unwrap());
     }
-    assert_eq!(left("Bearer bob").await, 9_500, "the estimate is reserved while the answer is streamed");
-    drop(stream);
-    let charged = loop {
-        match 10_000 - left("Bearer bob").await {
-            500 => tokio::time::sleep(Duration::from_millis(10)).await,
-            charged => break charged,
+    assert_eq!(left("Bearer bob").await % 50, 0, "whole pieces are held while the answer is streamed");
+    stream.shutdown().await.unwrap();
+    stream.read_to_string(&mut received).await.unwrap();
+    let delivered = received.matches("data: token ").count() as u64;
+    for attempt in 0.. {
+        let charged = 10_000 - left("Bearer bob").await;
+        if charged == delivered {
+            break;
         }
-    };
-    assert!((10..400).contains(&charged), "charged {charged} tokens");
+        assert!(attempt < 3_000, "charged {charged} for {delivered} tokens");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     assert_eq!(replica.end(), "closed\n");
 }
 
@@ -276,7 +279,7 @@ async fn tokens_example_streams_two_answers_at_a_time() {
     assert!(streams.iter().all(|response| response.status() == 200));
     let (status, fields) = replica.ask("/answer?tokens=1", &ann).await;
     assert_eq!((status, fields["retry-after"].to_str().unwrap()), (429, "1"));
-    assert_eq!(replica.read("/left", &ann).await.2, "9000\n", "the refused request should cost nothing");
+    assert!(!fields.contains_key("ratelimit"), "the refused request should not reach the quota");
     assert_eq!(replica.ask("/answer?tokens=1", &[("authorization", "Bearer bob")]).await.0, 200);
     drop(streams);
     for attempt in 0.. {
