@@ -140,6 +140,47 @@ async fn wrapper_may_settle_its_reservation_during_a_close() {
     }
 }
 
+/// A wrapper that drops a stream when it is next asked for its policy, and then notes the count of its key.
+#[derive(Clone)]
+struct Watching(Scope, Arc<Mutex<(Option<Reservation>, Option<u64>)>>);
+
+impl Decider for Watching {
+    type Error = <Scope as Decider>::Error;
+    type Deciding = <Scope as Decider>::Deciding;
+
+    fn answer(&self, key: &[u8], call: Call) -> Self::Deciding {
+        self.0.answer(key, call)
+    }
+
+    fn answer_now(&self, key: &[u8], call: Call) -> Option<Result<Decision, Self::Error>> {
+        self.0.answer_now(key, call)
+    }
+
+    fn describe(&self, key: Option<&[u8]>) -> Policy {
+        let (stream, count) = &mut *self.1.lock().unwrap();
+        if let Some(stream) = stream.take() {
+            drop(stream);
+            *count = Some(self.0.usage("ann").used);
+        }
+        self.0.describe(key)
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.0.refund_clock()
+    }
+}
+
+#[tokio::test]
+async fn close_of_another_limiter_delays_no_settlement() {
+    let limiter = Limiter::local(QUOTA);
+    let wrapper = Watching(limiter.default_scope().clone(), Arc::default());
+    let (_, stream) = wrapper.reserve(b"ann", 500).await.unwrap();
+    stream.add_cost(6);
+    wrapper.1.lock().unwrap().0 = Some(stream);
+    Limiter::local(QUOTA).close().await;
+    assert_eq!(wrapper.1.lock().unwrap().1, Some(6));
+}
+
 /// A store that performs each call at once, but answers later.
 #[derive(Clone)]
 struct Distant(Scope);
