@@ -97,7 +97,7 @@ async fn limit_per_minute_slows_streams_down_and_cuts_none() {
         ("20/min burst 50", 1, 300, 750..755),
         ("120/min burst 2000", 40, 56, 120..150),
         ("600 per sliding minute", 10, 300, 264..295),
-        ("600 per calendar minute", 10, 300, 180..250),
+        ("600 per calendar minute", 10, 300, 240..270),
     ] {
         let (minute, began) = (scope(quota.parse().unwrap()), Instant::now());
         let mut running = JoinSet::new();
@@ -116,7 +116,7 @@ async fn debt_that_ends_within_the_wait_cuts_no_stream() {
     let minute = scope(Quota::per_second(1).burst(100));
     let budget = open(&minute, "ann").await;
     budget.spend(PIECE).await.unwrap();
-    let _debt = minute.scope().charge("ann", 50 + 87);
+    minute.scope().charge("ann", 50 + 87);
     assert_eq!(budget.spend(1).await, Ok(()));
 }
 
