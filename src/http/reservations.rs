@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use crate::{
     rate_limiter::{Policy, RateLimiter, Refill},
-    reservation::{Account, Hold, Reservation, Reserved, SpendError},
+    reservation::{Account, Admitted, Hold, Reservation, Reserved, SpendError},
 };
 
 use super::{
@@ -55,9 +55,9 @@ impl Reservations {
                 accounts.push(Account::new(reserved, |all| holds.for_each(|hold| all.push(hold))));
             }
         }
-        let outer = request.extensions_mut().remove();
         let copy = options.refusal.is_some().then(|| Box::new(copy_head(request)));
-        request.extensions_mut().insert(Reservation::extending(outer, &accounts));
+        // An outer layer may have reserved permits too.
+        request.extensions_mut().get_or_insert_with(|| Reservation::new(Reserved::Piece, None)).extend(&accounts);
         Self { accounts, is_head: request.method() == Method::HEAD, request: copy }
     }
 
@@ -102,6 +102,7 @@ impl Reservations {
     }
 
     /// Prices an account that no handler has taken. Returns whether a successful handler may have forgotten it.
+    #[inline]
     fn price_untaken(&self, account: &Arc<Account>, head: Option<ResponseHead<'_>>, options: &Options) -> bool {
         let is_preflight = options.is_for_preflight && head.is_some_and(|head| head.answers_preflight());
         let cost = if is_preflight { Some(0) } else { options.cost_if_untaken };
@@ -116,10 +117,11 @@ impl Reservations {
 }
 
 impl<L: RateLimiter + Clone + Send + Sync + 'static> Check<'_, L> {
-    /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
+    /// Copies what an admitted request holds, so that it can be corrected after this `Check` is dropped.
     #[inline(always)]
     pub(super) fn to_hold(&self, on_error: Option<OnError>) -> Option<Hold> {
-        let mut hold = Hold::of(L::clone(&self.limiter), self.key.as_bytes().into(), self.cost, self.answer?)?;
+        let first = Admitted { admission: self.answer?, at: self.answered_at.or_else(|| self.limiter.refund_clock()) };
+        let mut hold = Hold::new(L::clone(&self.limiter), self.key.as_bytes().into(), self.cost, first);
         (hold.keep, hold.fails_closed) = (self.keep, on_error.map(|chosen| chosen == OnError::Refuse));
         Some(hold)
     }
