@@ -153,7 +153,7 @@ async fn throttled_streams_send_few_datagrams_and_none_is_cut() {
         let longest = streams.iter().map(|ended| ended.longest_wait).max().unwrap();
         println!("{mode:?}: {busy} datagrams in {time:?}, and {idle} when idle; longest wait {longest:?}");
         assert!(streams.iter().all(|ended| ended.sent == 70), "{mode:?}: {streams:?}");
-        assert!(busy - idle < 240 * 6 && time < 130 * SECOND && longest < 35 * SECOND, "{mode:?}");
+        assert!(busy - idle < 240 * 4 && time < 130 * SECOND && longest < 35 * SECOND, "{mode:?}");
     }
 }
 
