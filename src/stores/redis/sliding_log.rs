@@ -8,6 +8,7 @@ use crate::{
 };
 
 use super::{
+    deadline::{self, AfterDeadline},
     limiter::{Algorithm, most},
     script::Script,
 };
@@ -16,6 +17,7 @@ pub(super) static SLIDING_LOG: Algorithm = Algorithm {
     kind: "log",
     refill: Refill::Window,
     script: LazyLock::new(|| Script::new(include_str!("sliding_log.lua"))),
+    expiring_script: LazyLock::new(|| deadline::script(include_str!("sliding_log.lua"), AfterDeadline::Nothing)),
     terms: |quota| vec![quota.burst_size(), window(quota)],
     request,
     decision,

@@ -8,6 +8,7 @@ use crate::{
 };
 
 use super::{
+    deadline::{self, AfterDeadline},
     limiter::{Algorithm, most},
     script::Script,
 };
@@ -16,6 +17,7 @@ pub(super) static TOKEN_BUCKET: Algorithm = Algorithm {
     kind: "bucket",
     refill: Refill::Steady,
     script: LazyLock::new(|| Script::new(include_str!("token_bucket.lua"))),
+    expiring_script: LazyLock::new(|| deadline::script(include_str!("token_bucket.lua"), AfterDeadline::Nothing)),
     terms: |quota| {
         let interval = Gcra::new(quota).interval();
         let (micros, ticks) = split(interval);
