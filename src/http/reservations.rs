@@ -1,6 +1,7 @@
 //! The reservations of a request, from its admission to the head of its response.
 
-use std::sync::{Arc, Once};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use http::{
@@ -10,7 +11,8 @@ use http::{
 use smallvec::SmallVec;
 
 use crate::{
-    rate_limiter::{Policy, RateLimiter, Refill},
+    bucket::Decision,
+    rate_limiter::{DynRateLimiter, Policy, RateLimiter, Refill},
     reservation::{Account, Admitted, Hold, Reservation, Reserved, SpendError},
 };
 
@@ -29,7 +31,7 @@ pub(super) struct Reservations {
     accounts: SmallVec<Arc<Account>, 1>,
     /// Whether the request is a `HEAD`, whose answer has nothing to pay for.
     is_head: bool,
-    /// A copy of the request's head, if the layer has a custom refusal. The default refusal needs none.
+    /// A copy of the request's head, if the layer has a custom refusal. A copy takes time.
     request: Option<Box<Request<()>>>,
 }
 
@@ -50,8 +52,7 @@ impl Reservations {
         for reserved in [Reserved::Estimate, Reserved::Piece] {
             let limits = checks.0.iter().filter(|check| check.reserved == Some(reserved));
             if limits.clone().next().is_some() {
-                // A limiter that has failed has no hold. It may never have charged the permits.
-                let holds = limits.filter_map(|check| check.to_hold(options.on_error));
+                let holds = limits.map(|check| check.to_hold(options.on_error));
                 accounts.push(Account::new(reserved, |all| holds.for_each(|hold| all.push(hold))));
             }
         }
@@ -72,14 +73,17 @@ impl Reservations {
         let head = response.as_deref().map(ResponseHead::of);
         let mut failure = None;
         for account in &self.accounts {
-            let limits = checks.0.iter_mut().filter(|check| check.reserved == Some(account.reserved));
-            let mut limits = limits.filter(|check| check.answer.is_some()).enumerate().peekable();
+            let is_own = |check: &&mut Check<'_, L>| check.reserved == Some(account.reserved);
             if self.price_untaken(account, head, options) {
-                warn_of_free_success(account.reserved, limits.peek().map(|(_, check)| check.limiter.policy().name));
+                warn_of_free_success(account.reserved, checks.0.iter_mut().find(is_own).map(|own| own.policy().name));
             }
-            let (cost, error) = account.outcome();
+            let (cost, error) = account.outcome(|at, admission, held| {
+                if let (Some(check), false) = (checks.0.iter_mut().filter(is_own).nth(at), admission.shadowed) {
+                    (check.answer, check.cost) = (Some(admission), held);
+                }
+            });
             let passed_on = error.filter(|error| head.map(|head| head.status()) == Some(error.1.into()));
-            for (at, check) in limits {
+            for (at, check) in checks.0.iter_mut().filter(is_own).enumerate() {
                 match passed_on.as_deref() {
                     Some((cause, SpendError::Refused(refusal))) if *cause == at => check.answer = Some(*refusal),
                     _ => cost.into_iter().for_each(|cost| check.anticipate(cost)),
@@ -119,11 +123,15 @@ impl Reservations {
 impl<L: RateLimiter + Clone + Send + Sync + 'static> Check<'_, L> {
     /// Copies what an admitted request holds, so that it can be corrected after this `Check` is dropped.
     #[inline(always)]
-    pub(super) fn to_hold(&self, on_error: Option<OnError>) -> Option<Hold> {
-        let first = Admitted { admission: self.answer?, at: self.answered_at.or_else(|| self.limiter.refund_clock()) };
-        let mut hold = Hold::new(L::clone(&self.limiter), self.key.as_bytes().into(), self.cost, first);
+    pub(super) fn to_hold(&self, on_error: Option<OnError>) -> Hold {
+        let limiter = DynRateLimiter::new(L::clone(&self.limiter));
+        let at = self.answered_at.or_else(|| self.limiter.refund_clock());
+        let first = Admitted { admission: self.answer.unwrap_or(Decision::UNLIMITED), at };
+        let mut hold = Hold::new(limiter, self.key.as_bytes().into(), self.cost, first);
+        // A limiter that has failed may have charged the first piece or not. So no correction reaches that piece.
+        hold.windows[0].0 = if self.answer.is_some() { 0 } else { self.cost };
         (hold.keep, hold.fails_closed) = (self.keep, on_error.map(|chosen| chosen == OnError::Refuse));
-        Some(hold)
+        hold
     }
 
     /// Changes the admission to what it would be at the final cost, so that the response need not wait for the limiter.
@@ -133,7 +141,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Check<'_, L> {
         // An exempt request consumes nothing, and the answer in shadow mode does not show its debt.
         let Some(answer) = self.answer.as_mut().filter(|answer| !answer.exempt && !answer.shadowed) else { return };
         let before = answer.remaining.saturating_add(self.cost);
-        answer.remaining = before.saturating_sub(cost);
+        answer.remaining = before.saturating_sub(cost).min(answer.limit);
         if let Some(Policy { quota, refill: Refill::Steady, .. }) = policy {
             let held = quota.time_to_refill(self.cost);
             // A bucket owes at most its burst.
@@ -160,11 +168,12 @@ fn copy_head<B>(request: &Request<B>) -> Request<()> {
 /// Warns only once for each kind, because an inner cache may answer such requests on purpose.
 #[cold]
 fn warn_of_free_success(reserved: Reserved, limit: Option<&str>) {
-    static LOGGED: [Once; 2] = [const { Once::new() }; 2];
+    static LOGGED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
     let remedy = match reserved {
         Reserved::Estimate => "call `set_cost_if_dropped` before the handler's work, and `settle` after it",
         Reserved::Piece => "call `spend` for each part of the answer; behind a cache, set `cost_if_untaken(0)`",
     };
-    let warn = || tracing::warn!(limit, remedy, "a request has succeeded without a cost; charging nothing");
-    LOGGED[reserved as usize].call_once(warn);
+    if !LOGGED[reserved as usize].swap(true, Relaxed) {
+        tracing::warn!(limit, remedy, "a request has succeeded without a cost; charging nothing");
+    }
 }

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Segment},
-    rate_limiter::{Call, Decider as _, DynError, DynRateLimiter, Op, Policy, Purpose, RateLimiter},
+    rate_limiter::{Call, Decider as _, DynError, DynRateLimiter, Op, Policy, Purpose, RateLimiter, Refill},
 };
 
-use super::tasks::{Calls, all, in_background};
+use super::tasks::{Calls, in_background};
 
 /// A copy of a key. Most keys, including the hash of a token, need no allocation.
 type Key = SmallVec<u8, 32>;
@@ -22,9 +23,11 @@ pub(crate) struct Hold {
     pub(super) permits: u64,
     /// Permits that only the settlement charges, because the limit has failed open, or the key has become exempt.
     lent: u64,
+    /// The cost that already counts towards a lockout. A long stream must not add all of it to its last window.
+    pub(super) confirmed: u64,
     /// For each window with a piece: `permits` before its first piece, and its last admission. A refund must name the
     /// window of its permits. Never empty, and the newest first.
-    windows: SmallVec<(u64, Admitted), 1>,
+    pub(crate) windows: SmallVec<(u64, Admitted), 1>,
     /// The size of the first piece, and the usual size of the others.
     pub(super) piece: u64,
     /// The number of permits that each piece must leave in the bucket.
@@ -35,15 +38,10 @@ pub(crate) struct Hold {
 
 impl Hold {
     #[inline(always)]
-    pub(crate) fn new<L: RateLimiter + Send + Sync + 'static>(
-        limiter: L,
-        key: Key,
-        piece: u64,
-        first: Admitted,
-    ) -> Self {
+    pub(crate) fn new(limiter: DynRateLimiter, key: Key, piece: u64, first: Admitted) -> Self {
         let permits = if first.admission.exempt { 0 } else { piece };
-        let (limiter, windows) = (DynRateLimiter::new(limiter), SmallVec::inline([(0, first)]));
-        Self { limiter, key, permits, lent: 0, windows, piece, keep: 0, fails_closed: None }
+        let windows = SmallVec::inline([(0, first)]);
+        Self { limiter, key, permits, lent: 0, confirmed: 0, windows, piece, keep: 0, fails_closed: None }
     }
 
     /// Returns what a request for `cost` permits holds, or `None` if it was refused.
@@ -53,7 +51,7 @@ impl Hold {
         L: RateLimiter + Send + Sync + 'static,
     {
         let admitted = decision.allowed.then(|| Admitted::new(&limiter, decision))?;
-        Some(Self::new(limiter, key, cost, admitted))
+        Some(Self::new(DynRateLimiter::new(limiter), key, cost, admitted))
     }
 
     /// Returns the admission of the last piece.
@@ -69,10 +67,13 @@ impl Hold {
     }
 
     /// Adds a further piece. One without an admission is lent.
-    pub(super) fn add(&mut self, permits: u64, admitted: Option<Admitted>) {
+    pub(super) fn add(&mut self, permits: u64, admitted: Option<Admitted>, policy: &Policy) {
         let Some(admitted) = admitted else { return self.lent = self.lent.saturating_add(permits) };
-        let place = |admission: &Decision| (admission.window, admission.basis);
-        if place(&admitted.admission) == place(self.admission()) {
+        // A store's own limiter names no window, so only their age tells which permits have expired.
+        let is_timed = policy.refill == Refill::Window && admitted.admission.window == 0;
+        let segment = |at: Duration| (at.div_duration_f64(policy.quota.period()) * Segment::PER_PERIOD as f64) as u64;
+        let place = |of: &Admitted| (of.admission.window, of.admission.basis, is_timed.then(|| of.at.map(segment)));
+        if place(&admitted) == place(&self.windows[0].1) {
             self.windows[0].1 = admitted;
         } else {
             // The older segments of a sliding window have expired.
@@ -123,9 +124,7 @@ pub(super) fn correct(holds: &[Hold], cost: u64) -> Option<Calls> {
         return None;
     }
     Some(Box::new(move || {
-        let calls =
-            waiting.iter().map(|(limiter, key, of, change)| limiter.answer(key, of.settlement(limiter, *change)));
-        let answers = all(calls.collect());
+        let answers = join_all(waiting.iter().map(|(to, key, of, change)| to.answer(key, of.settlement(to, *change))));
         Box::pin(async move { answers.await.into_iter().for_each(log_failure) })
     }))
 }
@@ -133,7 +132,7 @@ pub(super) fn correct(holds: &[Hold], cost: u64) -> Option<Calls> {
 /// Records the final cost of a refundable request, if the limiter needs it. Never waits.
 #[inline]
 pub(crate) fn confirm(limiter: &impl RateLimiter, key: &[u8], call: Call) {
-    let is_reserved = matches!(call.purpose, Purpose::Confirmation { is_reserved: true });
+    let is_reserved = matches!(call.purpose, Purpose::Confirmation { is_reserved: true, .. });
     let is_needed = |policy: Policy| policy.has_lockout || (is_reserved && policy.life.is_some());
     // Each scope needs the cost of a reservation. Its immediate answer is cheaper than its policy.
     let is_due = call.permits > 0 && (is_reserved || is_needed(limiter.policy()));

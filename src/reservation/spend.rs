@@ -35,7 +35,7 @@ pub enum SpendError {
     #[error("the rate limiter is unavailable")]
     Unavailable,
     /// The limiter is [closed](crate::Limiter::close), the reservation is settled, or its request was refused.
-    #[error("the reservation has ended, or its limiter is closed")]
+    #[error("the request was refused, its reservation is settled, or its limiter is closed")]
     Ended,
 }
 
@@ -51,7 +51,7 @@ impl Reservation {
     /// seconds, which saves round trips. So use a window for a budget: a bucket that refills would only slow a stream.
     ///
     /// A piece is no request in the [statistics](crate::ScopeStats), and starts no lockout. If a limit fails open, its
-    /// pieces count at the settlement. Dropping the future adds nothing.
+    /// further pieces count at the settlement. After an error or a drop, new pieces stay held until then, at no cost.
     ///
     /// # Errors
     ///
@@ -127,9 +127,10 @@ type Piece = (u64, Option<Decision>);
 /// Asks for a whole piece, and after a refusal for the key's rest, if that covers what is lacking for `cost`. `waited`
 /// is how long the caller has slept.
 pub(super) async fn ask(hold: &Hold, cost: u64, lack: u64, waited: Duration) -> Result<Piece, SpendError> {
-    let Hold { limiter, key, keep, .. } = hold;
-    let (whole, useful) = (hold.piece.max(lack), || useful_amount(hold, waited).max(lack));
-    let mut size = if waited.is_zero() { whole } else { useful() };
+    let Hold { limiter, key, keep, fails_closed, .. } = hold;
+    let part = useful_amount(hold, waited);
+    let (whole, useful) = (hold.piece.max(lack), part.unwrap_or(0).max(lack));
+    let mut size = if waited.is_zero() { whole } else { useful };
     loop {
         let call = Call { op: Op::Decide { keep: *keep }, permits: size, purpose: Purpose::Piece };
         let answer = match limiter.answer_now(key, call) {
@@ -138,15 +139,16 @@ pub(super) async fn ask(hold: &Hold, cost: u64, lack: u64, waited: Duration) -> 
         };
         let decision = match answer.inspect_err(|error| tracing::debug!(%error, "cannot hold a piece")) {
             Ok(decision) if !decision.exempt => decision,
-            Err(_) if hold.fails_closed.unwrap_or(limiter.policy().fails_closed) => {
-                return Err(SpendError::Unavailable);
-            }
+            Err(_) if fails_closed.unwrap_or(limiter.policy().fails_closed) => return Err(SpendError::Unavailable),
             Ok(_) | Err(_) => return Ok((whole, None)),
         };
+        // If other streams keep the bucket empty, a large cost must collect its permits as they do.
+        let is_contended = !waited.is_zero() && useful == lack && decision.remaining / 2 <= hold.piece;
         let least = match decision.reason() {
             None => return Ok((size, Some(decision))),
             Some(Reason::OwnerTimeout) => return Err(SpendError::Unavailable),
-            Some(Reason::OverQuota) if size > useful() || decision.retry_after < Some(HURRY_AFTER) => useful(),
+            Some(Reason::OverQuota) if is_contended && let Some(part) = part => part.max(1),
+            Some(Reason::OverQuota) if size > useful || decision.retry_after < Some(HURRY_AFTER) => useful,
             // A long wait for more than the lack could end a stream that needs only the lack.
             Some(Reason::OverQuota | Reason::CostAboveBurst) => lack,
             Some(_) => size,
@@ -159,14 +161,14 @@ pub(super) async fn ask(hold: &Hold, cost: u64, lack: u64, waited: Duration) -> 
     }
 }
 
-/// Returns the number of permits that are worth a wait. That is 0 in a window, whose whole rest is for sale.
-fn useful_amount(hold: &Hold, waited: Duration) -> u64 {
+/// Returns the number of permits that are worth a wait. A window has none, because its whole rest is for sale.
+fn useful_amount(hold: &Hold, waited: Duration) -> Option<u64> {
     let policy = hold.limiter.policy_for(&hold.key);
     let time = USEFUL_REFILL.mul_f64(HURRY_AFTER.saturating_sub(waited).div_duration_f64(HURRY_AFTER));
     let refilled = time.div_duration_f64(policy.quota.period()) * policy.quota.count() as f64;
     // A bucket that is full when the caller wakes has lost permits.
     let most = hold.piece.min(policy.quota.burst_size().saturating_sub(hold.keep) / 2);
-    if policy.refill == Refill::Steady { most.min(refilled as u64) } else { 0 }
+    (policy.refill == Refill::Steady).then_some(most.min(refilled as u64))
 }
 
 /// Sleeps, also outside of tokio. Returns `None` if no runtime can start.

@@ -1,7 +1,6 @@
 //! The tasks of calls that a limiter does not answer immediately.
 
 use std::{
-    future::poll_fn,
     mem::DropGuard,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -61,33 +60,9 @@ pub(crate) fn in_background<T: 'static>(calls: Calls<T>) -> Settling {
     Home::current().spawn(Box::new(move || Box::pin(without_answer(calls()))))
 }
 
-/// Awaits calls side by side, so that a failing store holds up no other limit. Returns the answers in their order.
-pub(crate) async fn all<F: Future>(calls: Vec<F>) -> Vec<F::Output> {
-    let mut calls: Vec<_> = calls.into_iter().map(|call| (Box::pin(call), None)).collect();
-    poll_fn(|context| {
-        let mut progress = Poll::Ready(());
-        for (call, answer) in calls.iter_mut().filter(|(_, answer)| answer.is_none()) {
-            match call.as_mut().poll(context) {
-                Poll::Ready(ready) => *answer = Some(ready),
-                Poll::Pending => progress = Poll::Pending,
-            }
-        }
-        progress
-    })
-    .await;
-    calls.into_iter().filter_map(|(_, answer)| answer).collect()
-}
-
 /// The future returned by [`Reservation::settle`](super::Reservation::settle). Dropping it does not cancel the correction.
 #[derive(Debug)]
-pub struct Settling(pub(super) Vec<JoinHandle<()>>);
-
-impl Settling {
-    /// Returns whether there is no task to wait for.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
+pub struct Settling(pub(crate) Vec<JoinHandle<()>>);
 
 impl Future for Settling {
     type Output = ();

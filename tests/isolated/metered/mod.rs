@@ -18,6 +18,7 @@ use peerlimit_testkit::{
     process::in_own_process_on,
 };
 use tokio_stream::StreamExt as _;
+use tracing_subscriber::layer::SubscriberExt as _;
 
 fn in_virtual_time(test: impl Future<Output = ()>) {
     in_own_process_on(crate::paused_runtime(), test);
@@ -151,6 +152,26 @@ fn cost_that_is_added_after_the_settlement_warns_once() {
 #[test]
 fn cost_that_is_set_after_the_settlement_warns_once() {
     check_warning_of_late_cost(Reservation::set_cost_if_dropped);
+}
+
+#[test]
+fn log_subscriber_may_add_a_cost_during_the_warning() {
+    struct Billing(Reservation);
+
+    impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Billing {
+        fn on_event(&self, _: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+            self.0.add_cost(1);
+        }
+    }
+
+    in_virtual_time(async {
+        let limit = Configured::from(Limiter::local(QUOTA).scope("month", QUOTA));
+        let (_, reservation) = limit.meter("ann", MAXIMUM).await.unwrap();
+        reservation.settle(10).await;
+        let subscriber = tracing_subscriber::registry().with(Billing(reservation.clone()));
+        tracing::subscriber::with_default(subscriber, || reservation.settle(20)).await;
+        assert_count(&limit, "ann", 10).await;
+    });
 }
 
 /// In a shared process, the close of another limiter could free the accounts on its own thread.

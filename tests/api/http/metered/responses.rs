@@ -11,6 +11,7 @@ use peerlimit_testkit::{
     gateway::{Gateway, Kind, QUOTA, Taken, assert_count, by_customer, metering},
     streams::{PIECE, yearly},
 };
+use tokio::time::sleep;
 
 use super::{
     SECOND,
@@ -34,8 +35,13 @@ fn routes() -> Router {
             Ok::<_, Infallible>(part)
         }))
     };
+    let spends_and_settles = async |budget: Taken, Path(cost): Cost| {
+        budget.spend(cost).await.unwrap();
+        budget.settle(cost);
+    };
     Router::new()
         .route("/spends/{cost}", get(spends))
+        .route("/spends_and_settles/{cost}", get(spends_and_settles))
         .route("/adds/{cost}", get(async |budget: Taken, Path(cost): Cost| budget.add_cost(cost)))
         .route("/settles/{cost}", get(async |budget: Taken, Path(cost): Cost| drop(budget.settle(cost))))
         .route("/streams/{cost}", get(streams))
@@ -95,6 +101,47 @@ async fn headers_show_the_final_cost_in_each_kind_of_scope() {
             let response = gateway.send("GET /spends/10", &customer).await.read_to_end().await.text();
             assert!(response.contains(&format!(";r={};", QUOTA.burst_size() - 10)), "{response}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn headers_show_the_window_of_the_last_piece() {
+    for path in ["/spends/100", "/spends_and_settles/100"] {
+        let minute = scope("600 per calendar minute".parse().unwrap());
+        assert!(minute.check_n("ann", 540).await.unwrap().allowed);
+        let layer = RateLimitLayer::limits(by_customer(minute).meter(|_| PIECE));
+        let gateway = Gateway::serve(routes().layer(layer));
+        let client = gateway.send(&format!("GET {path}"), "ann").await;
+        sleep(61 * SECOND).await;
+        let response = client.read_to_end().await.text();
+        assert_eq!(field(&response, "ratelimit"), Some(r#""month";r=550;t=60"#), "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_names_no_limit_that_has_only_delayed_the_request() {
+    let minute = Configured::from(super::spending::limiter().scope("minute", Quota::per_second(100).burst(1_000)));
+    assert!(minute.check_n("ann", 100).await.unwrap().allowed);
+    let limits = by_customer(minute).reserve(|_| PIECE).and(by_customer(begun_month().await).meter(|_| PIECE));
+    let response = get_as_ann(&Gateway::serve(routes().layer(RateLimitLayer::limits(limits))), "/spends/950").await;
+    assert!(response.contains(r#""violated-policies":["month"]"#), "{response}");
+}
+
+/// The store may have counted the first piece, so that piece is neither charged nor refunded.
+#[tokio::test(start_paused = true)]
+async fn request_whose_admission_has_failed_open_holds_its_further_pieces() {
+    for (cost, status, count) in [(10, 200, 100), (120, 200, 170), (951, 429, 100)] {
+        let store = Flaky { counts: begun_month().await, ..Flaky::new(false) };
+        let state = store.state.clone();
+        state.store(Flaky::DOWN, Relaxed);
+        let handler = async move |budget: Taken| {
+            state.store(Flaky::UP, Relaxed);
+            budget.spend(cost).await.map_err(StatusCode::from).into_response()
+        };
+        let layer = RateLimitLayer::limits(by_customer(store.clone()).meter(|_| PIECE));
+        let response = get_as_ann(&Gateway::serve(Router::new().route("/", get(handler)).layer(layer)), "/").await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        assert_count(&store.counts, "ann", count).await;
     }
 }
 

@@ -109,6 +109,17 @@ async fn failed_provider_costs_nothing_and_a_hang_up_the_tokens_so_far() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn second_attempt_after_a_failed_provider_costs_only_itself() {
+    let month = scope(yearly(1_000));
+    let with_retry = async |budget: Extension<Reservation>, prompt: String| {
+        assert!(answer(budget.clone(), "fails at first".into()).await.is_err());
+        answer(budget, prompt).await
+    };
+    assert_eq!(ask(&serve(post(with_retry), &month), "14").await.read_to_end().await.tokens(), 14);
+    assert_count(&month, "ann", 15).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn running_totals_count_their_last_report() {
     let month = scope(yearly(1_000));
     let (_, budget) = month.meter("ann", PIECE).await.unwrap();
@@ -128,7 +139,7 @@ async fn input_and_output_count_apart() {
         Ok::<_, StatusCode>(())
     };
     let gateway = Gateway::serve(Router::new().route("/", apart::route(post(output), months.clone())));
-    for (prompt, status) in [("120 a b", "200"), ("fails a", "502"), ("1 a b c d e f g", "429")] {
+    for (prompt, status) in [("120 a b", "200"), ("fails a", "502"), ("1 a b c d e f g", "429"), ("900", "429")] {
         assert_eq!(&ask(&gateway, prompt).await.read_to_end().await.text()[9..12], status);
         assert_eq!(months.each_ref().map(|month| month.scope().usage(peerlimit::keys::number(1)).used), [3, 120]);
     }

@@ -112,6 +112,63 @@ async fn limit_per_minute_slows_streams_down_and_cuts_none() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn running_streams_starve_no_prompt() {
+    for (quota, streams, prompt) in [("2000/min", 1, 150), ("10000/min", 8, 200), ("10000/min", 4, 1_000)] {
+        let minute = scope(quota.parse().unwrap());
+        let (budget, mut running) = (open(&minute, "ann").await, JoinSet::new());
+        for _ in 0..streams {
+            running.spawn(stream(open(&minute, "ann").await, u64::MAX));
+        }
+        sleep(400 * SECOND).await;
+        assert_eq!(budget.spend(prompt).await, Ok(()), "{quota}, {streams} streams");
+        assert!(running.try_join_next().is_none(), "{quota}, {streams} streams");
+    }
+}
+
+/// If each prompt collected a part of the permits, none would get enough.
+#[tokio::test(start_paused = true)]
+async fn waiting_prompts_pass_one_after_the_other() {
+    let (minute, mut waiting) = (scope(Quota::per_minute(10_000)), JoinSet::new());
+    for _ in 0..20 {
+        let budget = open(&minute, "ann").await;
+        waiting.spawn(async move { budget.spend(4_000).await.is_ok() });
+    }
+    assert_eq!(waiting.join_all().await.iter().filter(|has_passed| **has_passed).count(), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_that_have_returned_during_a_stream_start_no_lockout() {
+    for quota in ["600 per calendar minute", "600/min"] {
+        let minute = scope(quota.parse().unwrap());
+        minute.scope().set_rules(Rules::new().lockout(600 * SECOND)).unwrap();
+        assert_eq!(stream(open(&minute, "ann").await, 1_250).await.sent, 1_250);
+        if quota == "600/min" {
+            sleep(30 * SECOND).await;
+        }
+        let mut running = Vec::new();
+        while used(&minute) + PIECE <= 600 {
+            running.push(open(&minute, "ann").await);
+        }
+        assert_eq!(minute.meter("ann", PIECE).await.unwrap().0.reason(), Some(Reason::OverQuota), "{quota}");
+
+        running.iter().for_each(|budget| drop(budget.settle(2 * PIECE)));
+        assert_eq!(minute.meter("ann", PIECE).await.unwrap().0.reason(), Some(Reason::Banned), "{quota}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limiter_goes_on_holding_after_a_close_that_was_dropped() {
+    let limiter = limiter();
+    let store = Flaky { counts: limiter.scope("month", yearly(1_000)).into(), ..Flaky::new(false) };
+    let (_, open) = store.reserve(b"bob", PIECE).await.unwrap();
+    open.add_cost(1);
+    store.state.store(Flaky::HANGS, Relaxed);
+    assert!(timeout(Duration::ZERO, limiter.close()).await.is_err());
+    let _budget = store.counts.meter("ann", 500).await.unwrap();
+    assert_eq!(used(&store.counts), 500);
+}
+
+#[tokio::test(start_paused = true)]
 async fn debt_that_ends_within_the_wait_cuts_no_stream() {
     let minute = scope(Quota::per_second(1).burst(100));
     let budget = open(&minute, "ann").await;

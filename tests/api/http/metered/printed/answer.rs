@@ -9,7 +9,7 @@ async fn answer(
 ) -> Result<impl IntoResponse, StatusCode> {
     budget.spend(count_tokens(&prompt)).await?;
     let Ok(tokens) = ask_model(prompt).await else {
-        budget.settle(0); // the prompt is free
+        budget.set_cost_if_dropped(0); // the prompt is free
         return Err(StatusCode::BAD_GATEWAY);
     };
     Ok(Sse::new(stream::unfold(Some((tokens, budget)), async |open| {

@@ -20,6 +20,6 @@ fn limited(answer: MethodRouter, inputs: Configured, outputs: Configured) -> Met
     });
     let inputs = inputs.cost(|head| head.extensions().get().map_or(u64::MAX, |Input(n)| *n));
     let limits = RateLimitLayer::limits(inputs.and(outputs.meter(|_| 50)));
-    let limits = limits.by_response(ByResponse::refund_server_errors());
+    let limits = limits.by_response(ByResponse::refund_if(|head| !head.status().is_success()));
     answer.route_layer((map_request(count_input), limits))
 }
