@@ -64,6 +64,7 @@ impl Reservations {
 
     /// Settles the reservations that no handler has kept, and updates the answers of their limits. Returns the refusal
     /// that replaces `response`, if the handler has passed on the error of a `spend`.
+    #[inline]
     pub(super) fn end<B, L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
         response: Option<&mut Response<B>>,
