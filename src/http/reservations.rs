@@ -1,7 +1,6 @@
 //! The reservations of a request, from its admission to the head of its response.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 use http::{
@@ -29,7 +28,7 @@ use super::{
 pub(super) struct Reservations {
     /// At most one for each kind of [`Reserved`].
     accounts: SmallVec<Arc<Account>, 1>,
-    /// Whether the request is a `HEAD`, whose answer has nothing to pay for.
+    /// Whether the request is a `HEAD`, whose answer has no body to pay for.
     is_head: bool,
     /// A copy of the request's head, if the layer has a custom refusal. A copy takes time.
     request: Option<Box<Request<()>>>,
@@ -169,12 +168,11 @@ fn copy_head<B>(request: &Request<B>) -> Request<()> {
 /// Warns only once for each kind, because an inner cache may answer such requests on purpose.
 #[cold]
 fn warn_of_free_success(reserved: Reserved, limit: Option<&str>) {
-    static LOGGED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
+    static LOGGED: [Once; 2] = [const { Once::new() }; 2];
     let remedy = match reserved {
         Reserved::Estimate => "call `set_cost_if_dropped` before the handler's work, and `settle` after it",
         Reserved::Piece => "call `spend` for each part of the answer; behind a cache, set `cost_if_untaken(0)`",
     };
-    if !LOGGED[reserved as usize].swap(true, Relaxed) {
-        tracing::warn!(limit, remedy, "a request has succeeded without a cost; charging nothing");
-    }
+    let warn = || tracing::warn!(limit, remedy, "a request has succeeded without a cost; charging nothing");
+    LOGGED[reserved as usize].call_once(warn);
 }
