@@ -172,13 +172,18 @@ impl Decider for Watching {
 
 #[tokio::test]
 async fn close_of_another_limiter_delays_no_settlement() {
-    let limiter = Limiter::local(QUOTA);
-    let wrapper = Watching(limiter.default_scope().clone(), Arc::default());
-    let (_, stream) = wrapper.reserve(b"ann", 500).await.unwrap();
-    stream.add_cost(6);
-    wrapper.1.lock().unwrap().0 = Some(stream);
-    Limiter::local(QUOTA).close().await;
-    assert_eq!(wrapper.1.lock().unwrap().1, Some(6));
+    for is_closed in [false, true] {
+        let limiter = Limiter::local(QUOTA);
+        if is_closed {
+            limiter.close().await;
+        }
+        let wrapper = Watching(limiter.default_scope().clone(), Arc::default());
+        let (_, stream) = wrapper.reserve(b"ann", 500).await.unwrap();
+        stream.add_cost(6);
+        wrapper.1.lock().unwrap().0 = Some(stream);
+        Limiter::local(QUOTA).close().await;
+        assert_eq!(wrapper.1.lock().unwrap().1, Some(6));
+    }
 }
 
 /// A store that performs each call at once, but answers later.
@@ -208,6 +213,19 @@ impl Decider for Distant {
     fn refund_clock(&self) -> Option<Duration> {
         self.0.refund_clock()
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn spend_waits_for_no_task_of_a_close_whose_runtime_is_blocked() {
+    let limiter = Limiter::local(QUOTA);
+    let (_, budget) = Distant(limiter.default_scope().clone()).reserve(b"ann", 50).await.unwrap();
+    let mut under_way = pin!(budget.spend(100));
+    assert!(tokio::time::timeout(Duration::ZERO, &mut under_way).await.is_err());
+    let blocked = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    thread::scope(|scope| drop(scope.spawn(|| blocked.block_on(limiter.close()))));
+    let ends = tokio::join!(under_way, budget.spend(100));
+    blocked.shutdown_background();
+    assert_eq!(ends, (Err(SpendError::Ended), Err(SpendError::Ended)));
 }
 
 #[tokio::test(start_paused = true)]
