@@ -108,3 +108,17 @@ async fn difference_below_a_second_or_one_that_a_vote_corrects_is_no_problem() {
         assert!(!log.take().contains("windows_differ"), "{nodes} nodes");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_asks_each_peer_in_turn_after_its_clock_has_jumped() {
+    let network = network();
+    let machines = network.machines(&[0; 4]).await;
+    for step in 1..=100 {
+        sleep(secs(5)).await;
+        assert!(network.has_true_time(&machines[0].node));
+        machines[0].process.set_clock_error(step * 40_000);
+        // The vote needs all three peers. A node begins an exchange at least every 1.25 seconds.
+        let vote = network.until_true_time(&machines).await;
+        assert!(vote < secs(4), "step {step}: {vote:?}");
+    }
+}
