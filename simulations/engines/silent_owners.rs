@@ -70,7 +70,7 @@ impl Pair {
     fn request(&self, op: Op, permits: u64) -> OwnerRequest {
         let (Node { table, spec, .. }, key) = (&self.net.nodes[0], self.key.to_le_bytes());
         let scope = table.terms(spec, Named::default(), &key, spec.digest(&key), 0, || self.net.now).request_id();
-        OwnerRequest { scope, digest: self.digest(), op, permits, is_turn: false, limit: 0 }
+        OwnerRequest { scope, digest: self.digest(), op, permits, is_turn: false, is_settlement: false, limit: 0 }
     }
 
     fn send_request(&mut self, request: OwnerRequest) -> RequestId {

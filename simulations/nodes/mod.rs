@@ -20,6 +20,7 @@ mod receipts;
 mod refills;
 mod repeatable;
 mod returns;
+mod settlements;
 mod several;
 mod shop;
 mod sick_members;

@@ -1,13 +1,12 @@
 //! The refunds of a request that ends before it has passed all its limits.
 
-use crate::{
-    bucket::Decision,
-    rate_limiter::{Call, RateLimiter},
-};
+use std::mem::DropGuard;
+
+use crate::{bucket::Decision, rate_limiter::RateLimiter};
 
 use super::{
     hold::{Hold, correct},
-    tasks::{Home, finish_if_dropped},
+    tasks::{Home, finish_if_dropped, in_background},
 };
 
 /// The permits of the limits that a request has passed so far. Dropping the guard refunds them.
@@ -40,18 +39,27 @@ pub(crate) async fn refund(holds: &[Hold]) {
     }
 }
 
-/// Awaits the decision on a metered request. If this future is dropped, a task awaits the decision, and refunds it.
+/// Awaits the decision on a request that reserves `permits`. If this future is dropped, a task awaits the decision, and
+/// refunds it.
 // Test: `client_that_leaves_during_the_decision_pays_nothing`.
-pub(crate) async fn free_if_dropped<L>(limiter: &L, key: &[u8], call: Call) -> Result<Decision, L::Error>
+pub(crate) async fn free_if_dropped<L>(
+    limiter: &L,
+    key: &[u8],
+    permits: u64,
+    deciding: L::Deciding,
+) -> Result<Decision, L::Error>
 where
     L: RateLimiter + Clone + Send + Sync + 'static,
 {
-    let (deciding, limiter, key) = (limiter.answer(key, call), limiter.clone(), key.into());
-    let guarded = async move {
-        let decision = deciding.await?;
-        Ok((decision, RefundGuard::new(Hold::of(limiter, key, call.permits, decision))))
-    };
-    let (decision, guard) = finish_if_dropped(Box::pin(guarded)).await?;
-    guard.disarm();
-    Ok(decision)
+    let mut deciding = DropGuard::new(Box::pin(deciding), |deciding| {
+        let (limiter, key) = (limiter.clone(), key.into());
+        let refunding = async move {
+            let hold = deciding.await.ok().and_then(|decision| Hold::of(limiter, key, permits, decision));
+            refund(hold.as_slice()).await;
+        };
+        in_background(Box::new(|| Box::pin(refunding)));
+    });
+    let answer = deciding.as_mut().await;
+    drop(DropGuard::dismiss(deciding));
+    answer
 }

@@ -13,7 +13,7 @@ use crate::{
 use super::tasks::{Calls, in_background};
 
 /// A copy of a key. Most keys, including the hash of a token, need no allocation.
-type Key = SmallVec<u8, 32>;
+pub(crate) type Key = SmallVec<u8, 32>;
 
 /// The permits that a request has consumed for one key, in one or more pieces.
 #[derive(Clone)]

@@ -18,6 +18,7 @@ fn turns_at_once(net: &mut Net, key: u8) -> usize {
             op: Op::Peek,
             permits: 1,
             is_turn: true,
+            is_settlement: false,
             limit: 0,
         };
         node.engine.handle_request(net.now, RequestId(key.into()), turn, Duration::from_millis(200));

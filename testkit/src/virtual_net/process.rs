@@ -19,7 +19,7 @@ use peerlimit::{
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::Xoshiro256PlusPlus, seq::SliceRandom as _};
 use tokio::{
-    task::{AbortHandle, JoinHandle},
+    task::{self, AbortHandle, JoinHandle},
     time::{Instant, sleep},
 };
 
@@ -46,6 +46,10 @@ pub struct Process {
 struct State {
     random: Xoshiro256PlusPlus,
     is_stopped: bool,
+    /// Whether only the `driver` is stopped.
+    is_stalled: bool,
+    /// The task that reads the port.
+    driver: Option<task::Id>,
     /// The tasks that were woken during the pause.
     runnable: Vec<Waker>,
     /// The tasks that a kill aborts. The node's own tasks just never run again.
@@ -55,7 +59,14 @@ struct State {
 impl Process {
     pub(super) fn new(network: &Network, addr: SocketAddr) -> Self {
         let random = Xoshiro256PlusPlus::seed_from_u64(network.state().random.random());
-        let state = State { random, is_stopped: false, runnable: Vec::new(), aborted_by_kill: Vec::new() };
+        let state = State {
+            random,
+            is_stopped: false,
+            is_stalled: false,
+            driver: None,
+            runnable: Vec::new(),
+            aborted_by_kill: Vec::new(),
+        };
         Self {
             network: network.clone(),
             addr,
@@ -101,7 +112,7 @@ impl Process {
     /// Like SIGCONT. The tasks that have become runnable resume in a seeded order.
     pub fn resume(&self) {
         let mut state = self.state();
-        state.is_stopped = false;
+        (state.is_stopped, state.is_stalled) = (false, false);
         let mut runnable = mem::take(&mut state.runnable);
         runnable.shuffle(&mut state.random);
         drop(state);
@@ -110,6 +121,13 @@ impl Process {
 
     pub async fn pause_for(&self, time: Duration) {
         self.pause();
+        sleep(time).await;
+        self.resume();
+    }
+
+    /// Blocks the thread of a node that has its own. Its callers and their settlements go on.
+    pub async fn stall_for(&self, time: Duration) {
+        self.state().is_stalled = true;
         sleep(time).await;
         self.resume();
     }
@@ -219,7 +237,8 @@ impl Host for Process {
 
     fn poll_running(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state();
-        if !state.is_stopped || IGNORES_PAUSES.try_with(|()| ()).is_ok() {
+        let is_stalled = state.is_stalled && task::try_id() == state.driver;
+        if !(state.is_stopped || is_stalled) || IGNORES_PAUSES.try_with(|()| ()).is_ok() {
             return Poll::Ready(());
         }
         state.runnable.push(context.waker().clone());
@@ -278,6 +297,7 @@ impl Endpoint for Port {
     }
 
     fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.process.state().driver = task::try_id();
         self.poll_inbox(context, |inbox| inbox.datagrams.front().map(|_| ()))
     }
 

@@ -23,6 +23,7 @@ mod old_servers;
 mod outages;
 mod outvoted;
 mod resharding;
+mod settlements;
 mod several;
 mod sliding;
 mod stalls;

@@ -78,6 +78,11 @@ async fn client_that_leaves_during_the_decision_pays_nothing() {
         drop(client);
         assert_count(&peer, &customer, 7).await;
 
+        if let Ok(answer) = timeout(PATIENCE, own.reserve(&customer, MAXIMUM)).await {
+            answer.unwrap().1.settle(0).await;
+        }
+        assert_count(&peer, &customer, 7).await;
+
         let _refused = timeout(PATIENCE, own.meter(&customer, QUOTA.burst_size())).await;
         assert_count(&peer, &customer, 7).await;
     }

@@ -91,7 +91,15 @@ mod tests {
     const DECIDE: Op = Op::Decide { keep: 0 };
 
     fn request(op: Op, permits: u64) -> OwnerRequest {
-        OwnerRequest { scope: ScopeId::of(""), digest: Digest::from_words(1, 1), op, permits, is_turn: false, limit: 9 }
+        OwnerRequest {
+            scope: ScopeId::of(""),
+            digest: Digest::from_words(1, 1),
+            op,
+            permits,
+            is_turn: false,
+            is_settlement: false,
+            limit: 9,
+        }
     }
 
     #[test]
