@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -20,7 +20,10 @@ use tower::{Layer as _, ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
 use crate::http::Body;
 
-use super::{Mode, Setup, millis};
+use super::{
+    Mode, Setup, millis,
+    streams::{Stream, Streams},
+};
 
 /// The tokens that an answer reserves.
 pub(super) const ESTIMATE: u64 = 10;
@@ -41,6 +44,7 @@ pub(super) enum Route {
         plan: Option<&'static str>,
         tokens: u64,
     },
+    Stream(Stream),
     /// An operator resets a customer's month.
     Reset {
         plan: &'static str,
@@ -88,8 +92,25 @@ pub(super) enum Stage {
 pub(super) struct Call {
     pub(super) client: u64,
     pub(super) route: Route,
-    pub(super) stage: Arc<Mutex<Stage>>,
-    pub(super) got_slot: Arc<OnceLock<Instant>>,
+    pub(super) progress: Arc<Mutex<Progress>>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Progress {
+    pub(super) stage: Stage,
+    /// When the request has left the admission, and when it has entered its present stage.
+    pub(super) times: Option<[Instant; 2]>,
+    pub(super) got_slot: Option<Instant>,
+    /// The tokens that a stream has sent.
+    pub(super) delivered: u64,
+}
+
+impl Call {
+    pub(super) fn enter(&self, stage: Stage) {
+        let (progress, now) = (&mut *self.progress.lock().unwrap(), Instant::now());
+        progress.stage = stage;
+        progress.times = Some([progress.times.map_or(now, |[admitted, _]| admitted), now]);
+    }
 }
 
 #[derive(Clone)]
@@ -101,10 +122,11 @@ struct Customer {
 #[derive(Clone)]
 struct FreeAttempt;
 
-type Service = BoxCloneSyncService<Request<Body>, StatusCode, Infallible>;
+pub(super) type Service = BoxCloneSyncService<Request<Body>, StatusCode, Infallible>;
 
 pub(super) struct App {
     pub(super) limiter: Limiter,
+    pub(super) streams: Streams,
     months: Configured,
     guests: Configured,
     teams: Configured,
@@ -126,7 +148,7 @@ impl Customer {
 }
 
 impl App {
-    pub(super) fn new(limiter: Limiter, setup: &Setup) -> Self {
+    pub(super) fn new(limiter: Limiter, setup: &Setup, edition: u32) -> Self {
         let limit = |name, quota| setup.mode.limit(&limiter.scope(name, quota), setup.timeout);
         let sell = |name, [free, pro]: [Quota; 2]| {
             let sold = limit(name, free.refuse_all());
@@ -151,6 +173,7 @@ impl App {
             .refuse_with(|_, refusal| show_reason(refusal));
 
         Self {
+            streams: Streams::new(&limiter, setup, edition),
             months,
             guests,
             teams: limit("teams", Quota::per_calendar(TEAM_JOBS, Window::Day)),
@@ -174,6 +197,12 @@ impl App {
         let key = keys::number(call.client);
         match call.route {
             Route::Answer { .. } => send(self.answer.clone(), call).await,
+            Route::Stream(stream) => {
+                let streaming = self.streams.serve(stream, call);
+                // A node that waits for its open requests does not see the stream.
+                drop(self);
+                streaming.await
+            }
             Route::Reset { plan } => {
                 let (month, key) = Customer { id: call.client, plan }.month(&self.months);
                 month.reset(key).await.map_or(Told::Unavailable, |()| Told::Served)
@@ -188,7 +217,7 @@ impl App {
             Route::Voucher => told(self.vouchers.check(key).await),
             Route::Report { length } => match self.reports.acquire(key).await {
                 Ok(_slot) => {
-                    call.got_slot.set(Instant::now()).expect("one slot for a call");
+                    call.progress.lock().unwrap().got_slot = Some(Instant::now());
                     sleep(length).await;
                     Told::Served
                 }
@@ -216,6 +245,7 @@ impl App {
             Route::Export => (self.exports.clone(), keys::number(client)),
             Route::Login { .. } | Route::LoginForm => (self.logins.clone(), address_key(client)),
             Route::Voucher => (self.vouchers.clone(), keys::number(client)),
+            Route::Stream(_) => return self.streams.bill(client),
             Route::Report { .. } | Route::Reset { .. } => return 0,
         };
         limit.scope().usage(key).used
@@ -223,14 +253,14 @@ impl App {
 }
 
 async fn handle(request: Request<Body>) -> Result<Response<Body>, Infallible> {
-    let Call { route, stage, .. } = request.extensions().get().cloned().expect("a call");
+    let call = request.extensions().get::<Call>().cloned().expect("a call");
     let reservation = request.extensions().get::<Reservation>().cloned();
     reservation.iter().for_each(|reservation| reservation.set_cost_if_dropped(ESTIMATE));
-    *stage.lock().unwrap() = Stage::Handler;
+    call.enter(Stage::Handler);
     sleep(WORK).await;
-    *stage.lock().unwrap() = Stage::Settlement;
+    call.enter(Stage::Settlement);
     let mut response = Response::default();
-    match route {
+    match call.route {
         Route::Answer { tokens, .. } => reservation.expect("the layer has reserved").settle(tokens).await,
         Route::Login { is_right: true } => _ = response.extensions_mut().insert(FreeAttempt),
         _ => {}
@@ -238,14 +268,14 @@ async fn handle(request: Request<Body>) -> Result<Response<Body>, Infallible> {
     Ok(response)
 }
 
-fn status_of<B>(response: Response<B>) -> StatusCode {
+pub(super) fn status_of<B>(response: Response<B>) -> StatusCode {
     response.status()
 }
 
-fn show_reason(refusal: &Refusal<'_>) -> Response<Bytes> {
+pub(super) fn show_reason(refusal: &Refusal<'_>) -> Response<Bytes> {
     let status = match refusal {
         Refusal::Limited { decision, .. } if decision.reason() == Some(Reason::Banned) => 403,
-        Refusal::Limited { decision, .. } if decision.reason() == Some(Reason::OverQuota) => 429,
+        Refusal::Limited { decision, .. } if decision.reason() != Some(Reason::OwnerTimeout) => 429,
         _ => 503,
     };
     Response::builder().status(status).body(Bytes::new()).unwrap()
@@ -256,7 +286,11 @@ async fn send(service: Service, call: Call) -> Told {
     if let Route::Answer { plan: Some(plan), .. } = call.route {
         request = request.extension(Customer { id: call.client, plan });
     }
-    let Ok(status) = service.oneshot(request.extension(call).body(Body::default()).unwrap()).await;
+    told_by(service, request.extension(call).body(Body::default()).unwrap()).await
+}
+
+pub(super) async fn told_by(service: Service, request: Request<Body>) -> Told {
+    let Ok(status) = service.oneshot(request).await;
     match status.as_u16() {
         200 => Told::Served,
         403 => Told::Banned,

@@ -1,17 +1,25 @@
 //! The clients. Each visit has keys of its own, so a fault excuses only the visits that meet it.
 
-use std::{net::SocketAddr, ops::Range, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    ops::Range,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use tokio::{
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
+
+use crate::wait_async::eventually;
 
 use super::{
     Fleet, Random,
-    app::{Call, ESTIMATE, GUEST_ANSWERS, MEMBER_JOBS, Route, Stage, Told, WORK, WRONG_PASSWORDS},
+    app::{Call, ESTIMATE, GUEST_ANSWERS, MEMBER_JOBS, Progress, Route, Stage, Told, WORK, WRONG_PASSWORDS},
     millis,
+    streams::{GAP, LIMITS, Stream},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +28,12 @@ pub(super) enum Role {
     Regular,
     /// A customer who disconnects at any point of a request.
     Impatient,
+    /// A customer who reads three streams, and may leave during each.
+    Reader,
+    /// A `Reader` whom an operator exempts during the streams.
+    Exempted,
+    /// A `Reader` who buys the larger plan during the streams, and uses over twice the smaller one.
+    Upgrader,
     /// A customer who sends twice the minute's quota at once.
     Burster,
     /// A customer whose month an operator resets.
@@ -46,6 +60,11 @@ pub(super) struct Record {
     pub(super) node: SocketAddr,
     pub(super) time: Range<Duration>,
     pub(super) stage: Stage,
+    pub(super) entered_stage: Duration,
+    /// When the request has reached its handler.
+    pub(super) admitted: Option<Duration>,
+    /// The tokens that the client has received.
+    pub(super) delivered: u64,
     /// When a report has got its slot.
     pub(super) got_slot: Option<Duration>,
     pub(super) told: Told,
@@ -66,14 +85,23 @@ struct Client {
     records: Vec<Record>,
 }
 
-const PATIENT: Duration = millis(30_000);
+type Running = (JoinHandle<Record>, Arc<Mutex<Progress>>);
+
+const PATIENT: Duration = millis(60_000);
+const MOST_PARTS: u32 = 120;
 /// Longer than the delivery time.
 const THINKING: Duration = millis(350);
 
 pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Visit {
-    use Role::{Burster, Forgiven, Guesser, Guest, Impatient, Quitter, Redeemer, Regular, Reporter, Team, User};
+    use Role::{
+        Burster, Exempted, Forgiven, Guesser, Guest, Impatient, Quitter, Reader, Redeemer, Regular, Reporter, Team,
+        Upgrader, User,
+    };
 
-    let roles = [Regular, Impatient, Burster, Forgiven, Guest, Team, Quitter, Guesser, User, Redeemer, Reporter];
+    let roles = [
+        Regular, Impatient, Reader, Exempted, Upgrader, Burster, Forgiven, Guest, Team, Quitter, Guesser, User,
+        Redeemer, Reporter,
+    ];
     let role = *roles.choose(&mut random).expect("a role");
     let name_of_plan = if random.random() { "free" } else { "pro" };
     let plan = Some(name_of_plan);
@@ -87,6 +115,32 @@ pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Vis
                     if role == Regular { PATIENT } else { random.random_range(Duration::ZERO..whole_request) };
                 client.send(&[Route::Answer { plan, tokens: random.random_range(1..ESTIMATE + 3) }], patience).await;
             }
+        }
+        Reader | Exempted | Upgrader => {
+            client.fleet.until_open().await;
+            let plan = if role == Upgrader { "free" } else { name_of_plan };
+            let mut running = Vec::new();
+            for _ in 0..3 {
+                let estimate = *[None, None, Some(30), Some(130)].choose(&mut random).expect("a hold");
+                let parts = random.random_range(0..MOST_PARTS);
+                let early = random.random_range(Duration::ZERO..whole_request + GAP * parts);
+                let patience = *[PATIENT, PATIENT, early, early / 200].choose(&mut random).expect("a patience");
+                let stream = Stream { plan, estimate, parts: parts.into(), tokens_per_part: 1 };
+                running.push(client.begin(Route::Stream(stream), patience));
+            }
+            sleep(millis(random.random_range(0..5_000))).await;
+            let has_begun =
+                |(request, progress): &Running| request.is_finished() || progress.lock().unwrap().times.is_some();
+            eventually("the admissions end", || running.iter().all(has_begun)).await;
+            if role == Exempted {
+                client.fleet.apps().iter().for_each(|app| app.streams.exempt(id));
+            } else if role == Upgrader {
+                let tokens = 2 * LIMITS[0] + 100;
+                let large = Stream { plan: "pro", estimate: Some(tokens), parts: 1, tokens_per_part: tokens };
+                client.fleet.until_open().await;
+                running.push(client.begin(Route::Stream(large), PATIENT));
+            }
+            client.finish(running).await;
         }
         Burster => client.burst(2 * per_minute, Route::Answer { plan, tokens: ESTIMATE / 2 }).await,
         Forgiven => {
@@ -143,28 +197,33 @@ impl Client {
         self.finish(running).await;
     }
 
-    fn begin(&mut self, route: Route, patience: Duration) -> JoinHandle<Record> {
+    fn begin(&mut self, route: Route, patience: Duration) -> Running {
         self.next_pod += 1;
         let pod = self.fleet.pod(self.next_pod);
         let node = pod.process.addr();
-        let call = Call { client: self.id, route, stage: Arc::default(), got_slot: Arc::default() };
+        let call = Call { client: self.id, route, progress: Arc::default() };
         let fleet = self.fleet.clone();
         let start = fleet.now();
         let serving = pod.process.spawn(timeout(patience, pod.app.serve(call.clone())));
-        tokio::spawn(async move {
+        let progress = call.progress.clone();
+        let recording = tokio::spawn(async move {
             let told = match serving.await {
                 Ok(Ok(told)) => told,
                 Ok(Err(_)) if patience == PATIENT => panic!("{route:?} hangs"),
                 Err(error) if error.is_panic() => panic!("{route:?} fails: {error}"),
                 Ok(Err(_)) | Err(_) => Told::Nothing,
             };
-            let got_slot = call.got_slot.get().map(|at| fleet.now() - at.elapsed());
-            Record { route, node, time: start..fleet.now(), stage: *call.stage.lock().unwrap(), got_slot, told }
-        })
+            let Progress { stage, times, got_slot, delivered } = *call.progress.lock().unwrap();
+            let since_start = |at: Instant| fleet.now() - at.elapsed();
+            let [admitted, entered_stage] = [0, 1].map(|at| times.map(|times| since_start(times[at])));
+            let (entered_stage, got_slot) = (entered_stage.unwrap_or(start), got_slot.map(since_start));
+            Record { route, node, time: start..fleet.now(), stage, entered_stage, admitted, delivered, got_slot, told }
+        });
+        (recording, progress)
     }
 
-    async fn finish(&mut self, running: Vec<JoinHandle<Record>>) {
-        for request in running {
+    async fn finish(&mut self, running: Vec<Running>) {
+        for (request, _) in running {
             self.records.push(request.await.expect("the request ends"));
         }
     }

@@ -1,4 +1,4 @@
-//! Judges each visit from both sides: an abuser gets no more, and an obedient client no less, and pays for no more.
+//! Judges each visit from both sides: an abuser gets no more, and an obedient client no less.
 //!
 //! Each allowance is one that `docs/guarantees.md` or `docs/exceptions.md` states, and ends with its event.
 
@@ -14,12 +14,11 @@ use crate::virtual_net::{DELIVERY_TIME, Direction};
 
 use super::{
     Event::{
-        self, Crash, Deploy, Flapping, Freeze, LateThaw, LongCut, Loss, OldVolume, Pause, PowerCut, ShortCut, WrongBoot,
+        self, Close, Crash, Deploy, Flapping, Freeze, LateThaw, LongCut, Loss, OldVolume, Pause, PowerCut, Restart,
+        ShortCut, Stall, WrongBoot,
     },
     Mode, Setup,
-    app::{
-        App, ESTIMATE, GUEST_ANSWERS, LOGIN_TIMEOUT, MEMBER_JOBS, REPORT_SLOTS, Route, Stage, Told, WRONG_PASSWORDS,
-    },
+    app::{App, GUEST_ANSWERS, LOGIN_TIMEOUT, MEMBER_JOBS, REPORT_SLOTS, Route, Told, WRONG_PASSWORDS},
     clients::{Record, Role, Visit},
     fleet::Incident,
     millis,
@@ -27,12 +26,12 @@ use super::{
 };
 
 /// The events in which a node does not answer in time.
-const SILENCES: &[Event] = &[Pause, Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
+const SILENCES: &[Event] = &[Pause, Stall, Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
 /// The events in which a call or its answer never arrives.
-const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
+pub(super) const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
 /// The events in which a running node can be declared down.
 const ABSENCES: &[Event] = &[LongCut, Freeze, LateThaw];
-const DEPLOYS: &[Event] = &[Deploy, WrongBoot, OldVolume];
+const DEPLOYS: &[Event] = &[Deploy, Close, WrongBoot, OldVolume];
 
 #[derive(Debug)]
 pub(super) struct Ledger<'a> {
@@ -40,17 +39,8 @@ pub(super) struct Ledger<'a> {
     pub(super) incidents: Vec<Incident>,
 }
 
-fn within(what: &str, value: u64, allowed: RangeInclusive<u64>) -> Result<(), String> {
+pub(super) fn within(what: &str, value: u64, allowed: RangeInclusive<u64>) -> Result<(), String> {
     if allowed.contains(&value) { Ok(()) } else { Err(format!("{what}: {value}, expected {allowed:?}")) }
-}
-
-fn estimate_and_cost(route: Route) -> (u64, u64) {
-    match route {
-        Route::Answer { tokens, .. } => (ESTIMATE, tokens),
-        Route::Job { .. } | Route::Export | Route::Voucher => (1, 1),
-        Route::Login { is_right } => (1, u64::from(!is_right)),
-        Route::LoginForm | Route::Report { .. } | Route::Reset { .. } => (0, 0),
-    }
 }
 
 impl Record {
@@ -95,7 +85,7 @@ impl Ledger<'_> {
     }
 
     /// Returns the incidents of these kinds that can have affected a call at this time.
-    fn incidents_at(&self, time: &Range<Duration>, events: &[Event]) -> impl Iterator<Item = &Incident> {
+    pub(super) fn incidents_at(&self, time: &Range<Duration>, events: &[Event]) -> impl Iterator<Item = &Incident> {
         self.incidents.iter().filter(move |incident| {
             // Nodes then try a silent owner again, repair their counts, and hand over.
             let recovery = if SILENCES.contains(&incident.event) { millis(2_000) } else { DELIVERY_TIME };
@@ -105,7 +95,7 @@ impl Ledger<'_> {
         })
     }
 
-    fn meets(&self, time: &Range<Duration>, events: &[Event]) -> bool {
+    pub(super) fn meets(&self, time: &Range<Duration>, events: &[Event]) -> bool {
         self.incidents_at(time, events).next().is_some()
     }
 
@@ -113,6 +103,7 @@ impl Ledger<'_> {
     fn may_count_in_wrong_window(&self, visit: &Visit) -> bool {
         let has_window = match visit.records[0].route {
             Route::Answer { plan, .. } => plan.is_some(),
+            Route::Stream(_) => !self.setup.tokens[0].is_token_bucket(),
             Route::Job { .. } | Route::Login { .. } | Route::LoginForm | Route::Reset { .. } => true,
             Route::Voucher => !self.setup.voucher.is_token_bucket(),
             Route::Export | Route::Report { .. } => false,
@@ -140,20 +131,15 @@ impl Ledger<'_> {
         let passed = visit.count(|record| record.route == route && record.told == Told::Served);
         match self.quota_of(visit) {
             Some(quota) => within("admissions", passed, 0..=(self.quotas_for(visit) + 1) * quota + self.refill(visit))?,
-            None => within("refusals below the quota", visit.count(Record::is_refused), 0..=0)?,
+            None => self.check_refusals(visit)?,
         }
-        let most = visit.records.iter().map(|record| *self.price(record).end().max(&estimate_and_cost(record.route).0));
-        let most = most.sum();
+        let most = visit.records.iter().map(|record| self.highest_price(record)).sum();
         apps.iter().try_for_each(|app| within("the bill", app.bill(visit.client, route), 0..=most))
     }
 
-    fn is_on_node_with(&self, record: &Record, event: Event) -> bool {
-        self.incidents_at(&record.time, &[event]).any(|incident| incident.node == record.node)
-    }
-
-    fn mode_of(&self, route: Route) -> Mode {
+    pub(super) fn mode_of(&self, route: Route) -> Mode {
         match route {
-            Route::Answer { .. } | Route::Job { .. } | Route::Reset { .. } => self.setup.mode,
+            Route::Answer { .. } | Route::Stream(_) | Route::Job { .. } | Route::Reset { .. } => self.setup.mode,
             Route::Export => Mode::Approximate,
             Route::Login { .. } | Route::LoginForm | Route::Voucher | Route::Report { .. } => Mode::FailClosed,
         }
@@ -162,7 +148,12 @@ impl Ledger<'_> {
     fn check_availability(&self, record: &Record) -> Result<(), String> {
         // No other node takes the owner's place in a reset.
         let needs_owner = self.mode_of(record.route) == Mode::FailClosed || matches!(record.route, Route::Reset { .. });
-        let may_fail = needs_owner && self.meets(&record.time, SILENCES);
+        // A close ends the streams of its node, and a restart the majority of the last nodes.
+        let is_closed = matches!(record.route, Route::Stream(_))
+            && self
+                .incidents_at(&record.time, &[Close, Restart])
+                .any(|it| it.event == Restart || it.node == record.node);
+        let may_fail = is_closed || (needs_owner && self.meets(&record.time, SILENCES));
         // While the pause lasts, so late an answer cannot come from the owner.
         let has_timed_out = record.time.end - record.time.start >= LOGIN_TIMEOUT
             && self.incidents_at(&record.time, &[Pause]).any(|pause| pause.time.contains(&record.time.end));
@@ -174,7 +165,7 @@ impl Ledger<'_> {
     }
 
     /// Returns whether each node knows of the visit's first requests when its last one arrives.
-    fn is_informed(&self, visit: &Visit) -> bool {
+    pub(super) fn is_informed(&self, visit: &Visit) -> bool {
         !self.meets(&visit.time(), SILENCES) && !self.meets(&visit.time(), &[Loss])
     }
 
@@ -186,14 +177,20 @@ impl Ledger<'_> {
             (Role::Guesser, _) if is_informed && last.told != Told::Banned => Err("no lockout starts".into()),
             (Role::Reporter, _) => visit.records.iter().try_for_each(|record| self.check_slot(visit, record)),
             (_, Some(quota)) => self.check_limit(visit, quota),
-            (_, None) => within("refusals below the quota", visit.count(Record::is_refused), 0..=0),
+            (_, None) => self.check_refusals(visit),
         }
+    }
+
+    fn check_refusals(&self, visit: &Visit) -> Result<(), String> {
+        let refusals = visit.count(|record| record.is_refused() && !self.may_end_early(visit, record));
+        within("refusals below the quota", refusals, 0..=0)
     }
 
     /// Returns the quota on the visit's first route, if the visit asks for more.
     fn quota_of(&self, visit: &Visit) -> Option<u64> {
         match visit.role {
             Role::Regular | Role::Impatient | Role::Forgiven | Role::Quitter | Role::User | Role::Reporter => None,
+            Role::Reader | Role::Exempted | Role::Upgrader => None,
             Role::Burster => Some(self.setup.minute.count()),
             Role::Guest => Some(GUEST_ANSWERS),
             Role::Team => Some(MEMBER_JOBS),
@@ -264,76 +261,24 @@ impl Ledger<'_> {
     }
 
     /// Returns whether an owner may have admitted a request whose answer was lost, so that another node decided again.
-    fn may_count_twice(&self, record: &Record) -> bool {
+    pub(super) fn may_count_twice(&self, record: &Record) -> bool {
+        self.mode_of(record.route) != Mode::Approximate && self.may_lose_answer(&record.admissions())
+    }
+
+    /// Returns whether an owner may have performed a call of this time, and got no withdrawal although its answer was lost.
+    pub(super) fn may_lose_answer(&self, time: &Range<Duration>) -> bool {
         // No withdrawal reaches an owner that is declared down, although it may still have received the request.
         let drops_answers = |incident: &Incident| incident.event == LongCut && incident.direction != Direction::Both;
-        self.mode_of(record.route) != Mode::Approximate
-            && self
-                .incidents_at(&record.time, BREAKS)
-                .any(|incident| incident.begins_in(&record.time) || drops_answers(incident))
+        self.incidents_at(time, BREAKS).any(|incident| incident.begins_in(time) || drops_answers(incident))
     }
 
     /// Returns whether a one-way cut may have dropped only the answers to a request, or a paused owner has decided on it
     /// after its timeout. Each owner that it has tried then counts it until it is withdrawn.
-    fn may_be_withdrawn(&self, record: &Record) -> bool {
+    pub(super) fn may_be_withdrawn(&self, record: &Record) -> bool {
         let mut cuts = self.incidents_at(&record.time, &[ShortCut, Flapping, LongCut]);
         let waited = record.time.end - record.time.start;
         let has_failed_closed = self.mode_of(record.route) == Mode::FailClosed && record.told != Told::Served;
         (waited >= self.setup.timeout / 2 && cuts.any(|cut| cut.direction != Direction::Both))
             || (waited >= LOGIN_TIMEOUT && has_failed_closed && self.meets(&record.time, &[Pause]))
-    }
-
-    fn check_bill(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
-        let bills: Vec<_> = apps.iter().map(|app| app.bill(visit.client, visit.records[0].route)).collect();
-        let prices = || visit.records.iter().map(|record| self.price(record));
-        let mut allowed = prices().map(|price| *price.start()).sum()..=prices().map(|price| *price.end()).sum();
-        if visit.role == Role::Forgiven {
-            // A reset misses the admissions that its node lacks, and is lost with its node.
-            let is_exact = self.is_informed(visit) && visit.records.iter().all(|record| record.told == Told::Served);
-            allowed = 0..=if is_exact { 0 } else { *allowed.end() };
-        }
-        bills.iter().try_for_each(|bill| within("the bill", *bill, allowed.clone()))?;
-        if bills.iter().any(|bill| *bill != bills[0]) && !visit.records.iter().any(|record| self.may_be_cut(record)) {
-            return Err(format!("the nodes disagree: {bills:?}"));
-        }
-        Ok(())
-    }
-
-    /// Returns whether a guest's bucket may drop copies of a request at its debt limit, and still refund each of them.
-    /// A node that receives the copies together with their refunds drops nothing.
-    fn may_be_cut(&self, record: &Record) -> bool {
-        matches!(record.route, Route::Answer { plan: None, .. }) && self.may_be_withdrawn(record)
-    }
-
-    /// Returns what one request may add to the bill.
-    fn price(&self, record: &Record) -> RangeInclusive<u64> {
-        let mode = self.mode_of(record.route);
-        let asks_owner = mode != Mode::Approximate;
-        let (estimate, cost) = estimate_and_cost(record.route);
-        let (mut least, mut most) = match (record.told, record.stage) {
-            (Told::Served, _) | (Told::Nothing, Stage::Settlement) => (cost, cost),
-            (Told::Nothing, Stage::Handler) => (estimate, estimate),
-            // A dropped or unanswered call can stay charged.
-            (Told::Nothing | Told::Unavailable, _) if asks_owner => (0, estimate),
-            _ => (0, 0),
-        };
-        let is_killed = self.is_on_node_with(record, Crash);
-        if is_killed || (asks_owner && self.meets(&record.time, BREAKS)) {
-            // The refund is lost.
-            most = most.max(estimate);
-        }
-        if self.may_count_twice(record) {
-            most += estimate;
-        }
-        let precedes_crash =
-            self.incidents_at(&record.time, &[Crash]).any(|crash| record.time.start <= crash.time.start);
-        if is_killed || (asks_owner && precedes_crash) {
-            // The last updates of the killed node are lost. A limit that fails closed keeps at least the admission.
-            least = if mode == Mode::FailClosed { least.min(estimate) } else { 0 };
-        }
-        if self.may_be_cut(record) {
-            least = 0;
-        }
-        least..=most
     }
 }

@@ -1,20 +1,24 @@
-//! A whole service from a seed: the guide's paid plan, logins, vouchers and in-flight limit, in virtual time.
+//! A whole service from a seed: the guide's paid plan, streams, logins, vouchers and in-flight limit, in virtual time.
 //!
 //! | module | holds |
 //! |---|---|
 //! | `setup` | what a seed draws: the kind of limits, the timeouts, the wall clocks and the events |
 //! | `app` | the routes of one node |
+//! | `streams` | the route that sells tokens |
 //! | `fleet` | the nodes behind a load balancer, and what the events do to them |
 //! | `restarts` | the snapshots, and the events that stop all nodes |
 //! | `clients` | obedient, impatient and abusive clients |
 //! | `ledger` | the clients' answers, and what `docs/guarantees.md` allows |
+//! | `bills` | the clients' counts, and what `docs/exceptions.md` excuses |
 
 mod app;
+mod bills;
 mod clients;
 mod fleet;
 mod ledger;
 mod restarts;
 mod setup;
+mod streams;
 
 use std::time::Duration;
 
@@ -75,7 +79,7 @@ pub async fn play(seed: u64, size: Size) -> u64 {
             faults.push(format!("a slot stays taken after {visit:?}"));
         }
     }
-    if setup.skew.is_none() && setup.events.iter().all(|event| *event == Event::Deploy) {
+    if setup.skew.is_none() && setup.events.iter().all(|event| matches!(event, Event::Deploy | Event::Close)) {
         faults.extend((warnings + &log.take()).lines().map(|line| format!("a healthy cluster warns: {line}")));
     }
     let first = &faults[..faults.len().min(3)];

@@ -62,7 +62,7 @@ pub(super) async fn restart(fleet: &Arc<Fleet>, old_file: Option<Vec<u8>>, rando
         // Meanwhile, operators reset counts that the old file has.
         sleep(millis(8_000)).await;
     }
-    fleet.close_for_restart();
+    fleet.hold_clients();
     // The longest request, a report, ends within the shorter time.
     sleep(if old_file.is_some() { NIGHT } else { millis(6_000) }).await;
     let mut hosts = Vec::new();
@@ -79,7 +79,7 @@ pub(super) async fn restart(fleet: &Arc<Fleet>, old_file: Option<Vec<u8>>, rando
 }
 
 pub(super) async fn cut_power(fleet: &Arc<Fleet>, random: &mut Random) {
-    fleet.close_for_restart();
+    fleet.hold_clients();
     let mut hosts = Vec::new();
     for pod in fleet.pods() {
         fleet.remove(&pod);

@@ -5,9 +5,9 @@ use std::time::Duration;
 use peerlimit::{Configured, OnTimeout, PartitionPolicy, Quota, Scope, Window};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use crate::virtual_net::IN_1970;
+use crate::{streams::yearly, virtual_net::IN_1970};
 
-use super::{Random, millis};
+use super::{Random, millis, streams::LIMITS};
 
 /// The milliseconds by which a wrong wall clock is ahead.
 pub(super) const CLOCK_ERRORS: [i64; 8] =
@@ -33,12 +33,22 @@ pub enum Mode {
 pub(super) enum Event {
     /// A new node replaces an old one.
     Deploy,
+    /// Like `Deploy`, but the old node closes with its streams open.
+    Close,
+    /// Like `Close`, a moment after a `Crash` of another node.
+    CloseAfterCrash,
+    /// Each node loads rules that rename the plans for tokens.
+    Reload,
     /// A pause that only the neighbour's timeout notices.
     Hiccup,
     /// A pause beyond half of the timeout. Requests queue at the node.
     Pause,
+    /// A pause of only the node's own thread. Its callers go on.
+    Stall,
     /// A node is killed or its host vanishes, and a new node starts.
     Crash,
+    /// A `Crash` of a node that gets no requests, while only streams are running.
+    IdleCrash,
     /// A node is cut off for up to three seconds, which must not expel it. Any cut may drop only one direction.
     ShortCut,
     /// Three short cuts, half a second apart.
@@ -72,6 +82,8 @@ pub(super) struct Setup {
     /// The free plan's quota for the minute.
     pub(super) minute: Quota,
     pub(super) voucher: Quota,
+    /// The plans `free` and `pro` for streams.
+    pub(super) tokens: [Quota; 2],
     /// The error of the wall clock on one host, from the start. The pods that replace each other there all have it.
     pub(super) skew: Option<i64>,
     pub(super) timeout: Duration,
@@ -104,15 +116,16 @@ impl Setup {
 
     pub(super) fn draw(seed: u64, size: Size, random: &mut Random) -> Self {
         use Event::{
-            Crash, Deploy, Flapping, Freeze, Hiccup, LateThaw, LongCut, Loss, OldVolume, Pause, PowerCut, Restart,
-            ShortCut, Step, WrongBoot,
+            Close, CloseAfterCrash, Crash, Deploy, Flapping, Freeze, Hiccup, IdleCrash, LateThaw, LongCut, Loss,
+            OldVolume, Pause, PowerCut, Reload, Restart, ShortCut, Stall, Step, WrongBoot,
         };
 
         let (nodes, count, mut kinds) = match size {
             Size::Brief => (3, 1, vec![Deploy, Hiccup, Pause]),
-            Size::Full if random.random_bool(0.15) => (3, 3, vec![Deploy]),
+            Size::Full if random.random_bool(0.15) => (3, 3, vec![Deploy, Close]),
             Size::Full => {
-                (random.random_range(3..=5), 4, vec![Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss])
+                let of_nodes = [Deploy, Close, CloseAfterCrash, Reload, Hiccup, Pause, Stall, Crash, IdleCrash];
+                (random.random_range(3..=5), 6, [&of_nodes[..], &[ShortCut, Flapping, LongCut, Loss]].concat())
             }
         };
         // A second wrong clock could be part of a majority.
@@ -136,12 +149,14 @@ impl Setup {
             [Quota::per_day(1), Quota::per_calendar(1, Window::Day), Quota::per_sliding(1, millis(3_600_000))];
         let minutes =
             [Quota::per_calendar(30, Window::Minute), Quota::per_minute(30), Quota::per_sliding(30, millis(60_000))];
+        let kinds_of_tokens = [yearly, |burst| Quota::per_day(burst / 300).burst(burst)];
         Self {
             mode: Mode::ALL[seed as usize % Mode::ALL.len()],
             nodes,
             on_partition: if random.random() { PartitionPolicy::Majority } else { PartitionPolicy::Available },
             minute: *minutes.choose(random).expect("a quota"),
             voucher: *vouchers.choose(random).expect("a quota"),
+            tokens: LIMITS.map(kinds_of_tokens.choose(random).expect("a quota")),
             skew,
             timeout: millis(500 * random.random_range(1..=2)),
             has_neighbour: random.random(),
