@@ -36,9 +36,13 @@ struct Cluster {
 
 impl Cluster {
     async fn start(mode: Mode, quota: Quota) -> Self {
+        Self::with_timeout(mode, quota, TIMEOUT).await
+    }
+
+    async fn with_timeout(mode: Mode, quota: Quota, timeout: Duration) -> Self {
         let network = network();
         let (nodes, processes) = network.settled_cluster::<3>(|| Limiter::builder(Quota::REFUSE_ALL)).await;
-        let limits = nodes.each_ref().map(|node| mode.limit(&node.scope("tokens", quota), TIMEOUT));
+        let limits = nodes.each_ref().map(|node| mode.limit(&node.scope("tokens", quota), timeout));
         for limit in &limits {
             let _begins_hand_over = limit.peek("").await;
         }
@@ -149,7 +153,8 @@ async fn lone_refund_fits_into_a_timeout_of_five_round_trips() {
 #[tokio::test(start_paused = true)]
 async fn close_settles_its_streams_beside_an_owner_that_has_just_crashed() {
     for (mode, cost) in WITH_OWNERS.into_iter().flat_map(|mode| [(mode, DELIVERED), (mode, HELD + 100)]) {
-        let cluster = Cluster::start(mode, MONTH).await;
+        // The timeout outlasts the close.
+        let cluster = Cluster::with_timeout(mode, MONTH, millis(5_000)).await;
         let open = cluster.open(300, EARLIER).await;
         open.iter().for_each(|stream| stream.set_cost_if_dropped(cost));
         sleep(millis(2_000)).await;
@@ -231,6 +236,7 @@ async fn settlements_reach_the_counts_of_a_renamed_plan_without_a_warning() {
         let _capturing = log.capture_thread_up_to(tracing::Level::WARN);
         nodes.check_renamed_plans().await;
         nodes.check_renamed_plan_with_a_start().await;
+        nodes.check_passing_rules().await;
         assert_eq!(log.take(), "", "{mode:?}");
     }
 }
@@ -254,5 +260,6 @@ async fn settlements_keep_the_quotas_of_their_buckets() {
     for mode in Mode::ALL {
         nodes(mode).await.check_upgrades().await;
         nodes(mode).await.check_downgrades().await;
+        nodes(mode).await.check_large_costs_after_downgrades().await;
     }
 }

@@ -69,6 +69,29 @@ impl<F: Fn(&str, Quota) -> Vec<Configured>> Nodes<F> {
         limit.assert_counts(&limit.last("team").starting_at(start).unwrap(), costs).await;
     }
 
+    /// The former rules return after the settlement.
+    pub async fn check_passing_rules(&self) {
+        let plans = Rules::new().plan("free", Quota::per_sliding(9_000, Duration::from_hours(24)));
+        let plans = plans.plan("suspended", Quota::REFUSE_ALL);
+        let with_pro = plans.clone().plan("pro", yearly(9_000));
+        let assigned = |plan| KEYS.iter().fold(with_pro.clone(), |rules, key| rules.assign(key, plan));
+        let cases = [
+            (Some("pro"), with_pro.clone(), assigned("suspended")),
+            (Some("free"), assigned("pro"), with_pro.clone()),
+            (Some("pro"), with_pro.clone(), plans),
+            (None, with_pro.clone(), assigned("free")),
+        ];
+        for (case, (plan, usual, passing)) in cases.into_iter().enumerate() {
+            let limit = self.limit(format!("passing-{case}"), slow(9_000), &usual).await;
+            let handle = plan.map_or_else(|| limit.handles[0].clone(), |plan| limit.first(plan));
+            let open = reserve(&handle).await;
+            limit.change(|scope| scope.set_rules(passing.clone()).unwrap());
+            let costs = settle(open).await;
+            limit.change(|scope| scope.set_rules(usual.clone()).unwrap());
+            limit.assert_counts(&handle, costs).await;
+        }
+    }
+
     pub async fn check_calls_without_a_plan(&self) {
         let sliding = |count| Quota::per_sliding(count, Duration::from_hours(24));
         for (kind, quota) in [yearly, sliding, slow].into_iter().enumerate() {
@@ -125,6 +148,19 @@ impl<F: Fn(&str, Quota) -> Vec<Configured>> Nodes<F> {
         limit.request("free", 1_100).await;
         let costs = settle(open).await;
         limit.assert_counts(&limit.last("free"), costs.map(|cost| 1_100 + cost - HELD)).await;
+    }
+
+    /// The cost is far beyond the debt limit of the new plan.
+    pub async fn check_large_costs_after_downgrades(&self) {
+        let rules = Rules::new().plan("free", slow(1_000)).plan("pro", slow(100_000));
+        let limit = self.limit("large-cost".into(), Quota::REFUSE_ALL, &rules).await;
+        let open = reserve(&limit.first("pro")).await;
+        sleep(self.delivery).await;
+        limit.request("free", 1).await;
+        for reservation in open {
+            reservation.settle(50_000).await;
+        }
+        limit.assert_counts(&limit.last("pro"), [50_001; 8]).await;
     }
 }
 

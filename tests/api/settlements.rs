@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use peerlimit::{Call, Configured, Decider, Limiter, Quota, Rules, Scope, Window, config::Config};
+use peerlimit::{Call, Configured, Decider, Limiter, ManualClock, Quota, Rules, Scope, Window, config::Config};
 use peerlimit_testkit::{changes::Nodes, log::Log, streams::yearly};
 
 fn node() -> Nodes<impl Fn(&str, Quota) -> Vec<Configured>> {
@@ -17,6 +17,7 @@ fn node() -> Nodes<impl Fn(&str, Quota) -> Vec<Configured>> {
 async fn settlement_reaches_the_count_of_a_renamed_plan() {
     node().check_renamed_plans().await;
     node().check_renamed_plan_with_a_start().await;
+    node().check_passing_rules().await;
 }
 
 #[tokio::test]
@@ -37,6 +38,30 @@ async fn cost_above_the_estimate_counts_after_an_upgrade() {
 #[tokio::test]
 async fn cost_above_the_estimate_undoes_no_downgrade() {
     node().check_downgrades().await;
+    node().check_large_costs_after_downgrades().await;
+}
+
+#[tokio::test]
+async fn excess_of_a_renamed_plan_counts_after_its_estimate_has_expired() {
+    for quota in [Quota::per_second(100).burst(100_000), Quota::per_fixed(100_000, Duration::from_secs(20))] {
+        let (clock, log) = (ManualClock::new(), Log::default());
+        let _capturing = log.capture_thread_up_to(tracing::Level::WARN);
+        let api = Limiter::local_with_clock(Quota::REFUSE_ALL, clock.clone()).default_scope().clone();
+        let rules = |name| Rules::new().plan("free", Quota::per_day(10)).plan(name, quota);
+        api.set_rules(rules("pro")).unwrap();
+        let (_, reservation) = Configured::from(api.plan("pro").unwrap()).reserve("ann", 500).await.unwrap();
+        clock.advance(Duration::from_secs(21));
+        api.set_rules(rules("team")).unwrap();
+        reservation.settle(50_000).await;
+        assert_eq!((api.plan("team").unwrap().usage("ann").used, log.take()), (49_500, String::new()), "{quota}");
+    }
+}
+
+#[test]
+fn reservation_that_is_never_polled_costs_nothing() {
+    let api = Limiter::local(yearly(100)).default_scope().clone();
+    drop(Configured::from(api.clone()).reserve("ann", 50));
+    assert_eq!(api.usage("ann").used, 0);
 }
 
 #[test]
@@ -101,6 +126,9 @@ async fn call_that_cannot_find_its_count_warns_once_with_the_cause() {
         assert_eq!(warnings.len(), 6, "{warnings:?}");
         assert!(warnings.iter().all(|warning| warning.contains("differ in their windows")), "{warnings:?}");
     }
+    let request = |scope: &Scope| assert!(scope.with_quota(daily).unwrap().allow("ann"));
+    let warnings = warnings_without_a_plan(Quota::REFUSE_ALL, &Rules::new(), request).await;
+    assert_eq!(warnings.iter().filter(|warning| warning.contains("use `with_quota`")).count(), 6, "{warnings:?}");
     let start = UNIX_EPOCH + Duration::from_hours(100);
     let request = |scope: &Scope| assert!(scope.plan("pro").unwrap().starting_at(start).unwrap().allow("ann"));
     let warnings = warnings_without_a_plan(Quota::REFUSE_ALL, &pro, request).await;

@@ -23,6 +23,7 @@ async fn settlement_reaches_the_stored_count_of_a_renamed_plan() {
     let server = support::start();
     instances(&server).check_renamed_plans().await;
     instances(&server).check_renamed_plan_with_a_start().await;
+    instances(&server).check_passing_rules().await;
 }
 
 #[tokio::test]
@@ -40,4 +41,5 @@ async fn settlement_keeps_the_quota_of_a_stored_bucket() {
     let server = support::start();
     instances(&server).check_upgrades().await;
     instances(&server).check_downgrades().await;
+    instances(&server).check_large_costs_after_downgrades().await;
 }
