@@ -6,10 +6,9 @@
 //! sends the fewest. A wait can exceed the timeout by some milliseconds, because tokio rounds the timer of each resend
 //! up.
 //!
-//! "Charged too much" comes on top: mostly the refunds that a killed node has not published, or that a node sends
-//! before their owner is overdue. A mostly local scope loses more of these, because fewer other requests reveal the
-//! failure. "Charged too little" is what the killed node has not published: in an approximate scope, its reservations
-//! of the last 100 ms on average.
+//! "Charged too much" comes on top: mostly the refunds that a killed node has not published, and those that were in
+//! flight to an owner when it failed. "Charged too little" is what the killed node has not published: in an approximate
+//! scope, its reservations of the last 100 ms on average.
 
 use std::{fs, ops::Range};
 

@@ -12,7 +12,7 @@ use super::{
     app::{App, ESTIMATE, Route, Stage, Told},
     clients::{Record, Role, Visit},
     fleet::Incident,
-    ledger::{BREAKS, Ledger, within},
+    ledger::{ABSENCES, BREAKS, Ledger, within},
     millis,
     streams::PIECE,
 };
@@ -25,6 +25,8 @@ enum Cause {
     UnsentAdmission,
     /// "Unanswered calls": the owner was killed or cut off just before a refund, or before it had sent it on.
     RefundInFlight,
+    /// "Refunds": the owner fell silent before it had sent the admission, so the refund found nothing at the next one.
+    RefundBeforeItsAdmission,
     /// "Unanswered calls": an owner has counted an admission or a charge whose answer was lost.
     AdmissionInFlight,
     /// "Dropped calls": the client has left during a decision that reserves nothing.
@@ -93,9 +95,9 @@ impl Record {
     }
 }
 
-/// Returns whether the update of a call in this time may be unsent when a node is killed.
-fn is_unsent(calls: &Range<Duration>, kill: &Incident) -> bool {
-    (calls.start..=calls.end + DELIVERY_TIME).contains(&kill.time.start)
+/// Returns whether the update of a call in this time may be unsent when an incident begins.
+fn is_unsent(calls: &Range<Duration>, incident: &Incident) -> bool {
+    (calls.start..=calls.end + DELIVERY_TIME).contains(&incident.time.start)
 }
 
 impl Ledger<'_> {
@@ -151,6 +153,11 @@ impl Ledger<'_> {
         let in_flight = settlement.start.saturating_sub(until_quiet)..settlement.end + DELIVERY_TIME;
         if asks_owner && self.incidents_at(&record.time, BREAKS).any(|incident| incident.begins_in(&in_flight)) {
             excuse(Cause::RefundInFlight, 0, refund);
+        }
+        let holds_back =
+            |absence: &Incident| is_unsent(&record.admissions(), absence) && absence.time.contains(&settlement.start);
+        if asks_owner && mode != Mode::FailClosed && self.incidents_at(&record.time, ABSENCES).any(holds_back) {
+            excuse(Cause::RefundBeforeItsAdmission, 0, refund);
         }
         if self.may_count_twice(record) {
             excuse(Cause::AdmissionInFlight, 0, hold);

@@ -30,7 +30,7 @@ const SILENCES: &[Event] = &[Pause, Stall, Crash, ShortCut, Flapping, LongCut, F
 /// The events in which a call or its answer never arrives.
 pub(super) const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
 /// The events in which a running node can be declared down.
-const ABSENCES: &[Event] = &[LongCut, Freeze, LateThaw];
+pub(super) const ABSENCES: &[Event] = &[LongCut, Freeze, LateThaw];
 const DEPLOYS: &[Event] = &[Deploy, Close, WrongBoot, OldVolume];
 
 #[derive(Debug)]
