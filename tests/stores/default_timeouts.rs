@@ -81,3 +81,23 @@ async fn distant_store_answers_and_recovers_from_an_outage_under_load() {
         load.abort();
     }
 }
+
+#[tokio::test]
+async fn calls_keep_their_timeout_after_a_distant_store_has_closed_an_idle_connection() {
+    for (_server, network, limiter) in stores(Duration::ZERO) {
+        until_it_answers(&limiter).await;
+        let before = network.connections();
+        network.cut();
+        network.hold_answers();
+        eventually("a call connects again", async || {
+            tokio::spawn(limiter.decide(b"ann", 1));
+            network.connections() > before
+        })
+        .await;
+        tokio::select! {
+            biased;
+            () = sleep(Duration::from_millis(150)) => {}
+            answer = limiter.decide(b"ann", 1) => panic!("{limiter:?} has not waited for the store: {answer:?}"),
+        }
+    }
+}
