@@ -34,14 +34,14 @@ fn plain_charges_do_not_lift_the_limit() {
 }
 
 #[test]
-fn plain_charge_gives_a_full_bucket_the_slower_quota() {
-    for (of_scope, named) in [(PLACEHOLDER, DAILY), (DAILY, PLACEHOLDER)] {
+fn plain_charges_count_in_full_under_an_idle_plan() {
+    for of_scope in [PLACEHOLDER, Quota::per_day(250)] {
         let (api, clock) = scope(of_scope);
-        assert!(api.with_quota(named).unwrap().allow("acme"));
-        clock.advance(100 * SECOND);
-        api.charge("acme", 50);
-        clock.advance(5 * SECOND);
-        assert_eq!(api.usage("acme").used, 50, "{of_scope}");
+        let plan = api.with_quota(Quota::per_day(100_000)).unwrap();
+        assert!(plan.allow("acme"));
+        clock.advance(10 * SECOND);
+        (0..30).for_each(|_| api.charge("acme", 100));
+        assert_eq!(plan.usage("acme").used, 3_000, "{of_scope}");
     }
 }
 

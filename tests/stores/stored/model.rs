@@ -170,11 +170,11 @@ async fn apply_quota_changes_the_rate_of_a_stored_bucket() {
 }
 
 #[tokio::test]
-async fn plain_charge_only_slows_a_full_bucket() {
+async fn plain_charge_leaves_a_full_bucket_at_its_quota() {
     let server = support::start();
     let mut raw = Raw::connect(&server).await;
     let plain = stored(&support::redis_at(&server), Quota::per_day(4));
-    for (key, named, hours) in [("slower", 1, 24), ("faster", 12, 6)] {
+    for (key, named, hours) in [("slower", 1, 24), ("faster", 12, 2)] {
         assert!(plain.with_quota(Quota::per_day(named)).unwrap().check(key).await.unwrap().allowed);
         plain.reset(key).await.unwrap();
         assert_eq!(plain.charge(key.as_bytes(), 1).await.unwrap().remaining, 3);
