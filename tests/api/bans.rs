@@ -128,6 +128,22 @@ async fn full_table_and_full_list_drop_no_ban_and_invent_none() {
 }
 
 #[test]
+fn end_of_a_few_bans_rebuilds_no_index() {
+    let (_limiter, login, clock) = login(Rules::new().longest_ban(LOCKOUT));
+    let length = |key: u32| MINUTE + Duration::from_millis((key * 7_919 % 10_000 * 10).into());
+    (0..10_000_u32).for_each(|key| login.ban(key.to_le_bytes(), length(key)).unwrap());
+    clock.advance(MINUTE);
+    // The list frees memory only after a larger part of it has ended.
+    for second in 1..=10 {
+        clock.advance(Duration::from_secs(1));
+        let bytes = allocation_counter::measure(|| login.ban("ann", LOCKOUT).unwrap()).bytes_total;
+        assert!(bytes < 1_000, "{bytes} bytes in second {second}");
+        let banned = (0..10_000_u32).filter(|key| login.ban_left(key.to_le_bytes()).is_some()).count();
+        assert_eq!(banned, 9_999 - 100 * second);
+    }
+}
+
+#[test]
 fn bans_that_come_and_go_take_bounded_memory() {
     // Just too many for a hash table of 16,384 places.
     const BANS: u64 = 15_000;

@@ -62,6 +62,13 @@ impl Filter {
         }
     }
 
+    /// Forgets the digests that the map has dropped, once they outnumber its `len` digests. `all` returns these.
+    pub(crate) fn shrink<I: Iterator<Item = Digest>>(&self, len: usize, all: impl FnOnce() -> I) {
+        if self.load.load(Relaxed) as usize > 2 * len {
+            self.rebuild(len, all());
+        }
+    }
+
     /// Replaces the contents by `len` digests.
     pub(crate) fn rebuild(&self, len: usize, digests: impl Iterator<Item = Digest>) {
         self.load.store(len as u64, Relaxed);
