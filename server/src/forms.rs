@@ -2,10 +2,13 @@
 //!
 //! Spellings that a service may treat alike get the same value, or a client could get a new count with each of them.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    borrow::Cow,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use ipnet::IpNet;
-use peerlimit::http::key;
+use peerlimit::{http::key, keys};
 use percent_encoding::percent_decode;
 
 use crate::{proto::Entry, rules::parse_range};
@@ -14,8 +17,6 @@ use crate::{proto::Entry, rules::parse_range};
 pub(crate) const DEFAULT_PREFIX: u8 = 64;
 /// The letters that Caddy and Traefik match as another case of an ASCII letter: `İ`, `ſ` and the Kelvin sign.
 const FOREIGN_CASES: [(char, &str); 3] = [('\u{130}', "i"), ('\u{17f}', "s"), ('\u{212a}', "k")];
-/// The schemes of `Authorization` that usually have further capitals. Counts are stored under these spellings.
-const SCHEMES: [&str; 6] = ["ApiKey", "AWS4-HMAC-SHA256", "DPoP", "JWT", "NTLM", "OAuth"];
 
 /// The normal form in which the values of a key arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -112,20 +113,10 @@ pub(crate) fn in_forms(entries: &[Entry], forms: &[Form]) -> Vec<Entry> {
 #[inline]
 pub(crate) fn respelt_credentials(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let is_bearer = matches!(value.split_at_checked(6), Some((scheme, [b' ' | b'\t', ..])) if scheme.eq_ignore_ascii_case(b"bearer"));
-    if is_bearer || key.eq_ignore_ascii_case(b"authorization") { respelt_scheme(value) } else { None }
-}
-
-/// Returns `Scheme REST`, if credentials spell that in another way.
-fn respelt_scheme(credentials: &[u8]) -> Option<Vec<u8>> {
-    let (scheme, rest) = credentials.split_at(credentials.iter().position(|byte| b" \t".contains(byte))?);
-    let mut usual = match SCHEMES.iter().find(|known| scheme.eq_ignore_ascii_case(known.as_bytes())) {
-        Some(known) => known.as_bytes().to_vec(),
-        None => scheme.to_ascii_lowercase(),
-    };
-    usual.first_mut()?.make_ascii_uppercase();
-    usual.push(b' ');
-    usual.extend(rest.trim_ascii());
-    (usual != credentials).then_some(usual)
+    if !is_bearer && !key.eq_ignore_ascii_case(b"authorization") {
+        return None;
+    }
+    if let Cow::Owned(usual) = keys::credentials(value) { Some(usual) } else { None }
 }
 
 /// Returns the value of `remote_address` for the client with this address.

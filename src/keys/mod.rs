@@ -19,12 +19,14 @@
 //! # Ok::<(), std::net::AddrParseError>(())
 //! ```
 
+mod credentials;
 pub(crate) mod forwarded;
 mod kind;
 
 use std::fmt::NumBuffer;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+pub use credentials::credentials;
 pub use forwarded::forwarded_for;
 pub use kind::KeyKind;
 
