@@ -36,6 +36,8 @@ pub(crate) use fixed::Fixed;
 pub use gcra::Gcra;
 pub use level::{Missing, Tat};
 pub use parse::ParseQuotaError;
+#[cfg(feature = "config")]
+pub(crate) use parse::duration;
 pub use quota::Quota;
 pub use quota_error::QuotaError;
 pub(crate) use rank::Rank;

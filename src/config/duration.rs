@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use jiff::{SpanRelativeTo, fmt::friendly::SpanParser};
+use crate::bucket::duration;
 
-/// The length of a month in a duration: 30.44 days.
-pub const MONTH: Duration = Duration::from_secs(2_630_016);
-/// The length of a year in a duration: 365.25 days.
-pub const YEAR: Duration = Duration::from_secs(31_557_600);
+pub use duration::{MONTH, YEAR};
 
-/// Parses a duration such as `200ms` or `1h 30min`, in upper or lower case.
+/// Parses a duration such as `200ms`, `1.5d`, `1h 30min` or `01:30:00`, in upper or lower case.
 ///
 /// # Errors
 ///
@@ -30,18 +27,16 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         let continues_number = is_group && plain.ends_with(|char: char| char.is_ascii_digit());
         plain.extend([if continues_number { "" } else { " " }, word]);
     }
-    length(plain.trim()).map_err(|error| {
-        let cause = error.to_string().replace("failed to parse input in the \"friendly\" duration format: ", "");
-        format!("{text:?} is not a duration such as \"200ms\" or \"1h 30m\": {cause}")
-    })
+    length(plain.trim()).map_err(|cause| format!("{text:?} is not a duration such as \"200ms\" or \"1h 30m\": {cause}"))
 }
 
-fn length(text: &str) -> Result<Duration, jiff::Error> {
-    let span = SpanParser::new().parse_span(if text == "0" { "0s" } else { text })?;
-    if span.is_negative() {
-        return Err(jiff::Error::from_args(format_args!("it is negative")));
+fn length(text: &str) -> Result<Duration, String> {
+    if text.starts_with('-') || text.ends_with(" ago") {
+        return Err("it is negative".into());
     }
-    // jiff gives months and years a length only in a calendar.
-    let rest = span.years(0).months(0).to_duration(SpanRelativeTo::days_are_24_hours())?.unsigned_abs();
-    Ok(YEAR * span.get_years().unsigned_abs().into() + MONTH * span.get_months().unsigned_abs() + rest)
+    match text.trim_prefix('+').split(':').collect::<Vec<_>>()[..] {
+        ["0"] => Ok(Duration::ZERO),
+        [hours, minutes, seconds] => duration::parse(&format!("{hours}h {minutes}m {seconds}s")),
+        _ => duration::parse(text.trim_prefix('+')),
+    }
 }

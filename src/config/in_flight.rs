@@ -9,7 +9,7 @@ use serde::{
 
 use crate::limiter::{InFlight, InFlightEntries, InFlightSettings, OnTimeout};
 
-use super::{scopes, text};
+use super::{bounded::Bounded, scopes, text};
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -71,10 +71,9 @@ impl<'de> Deserialize<'de> for Entry {
 }
 
 pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<InFlightEntries, D::Error> {
-    let entries: BTreeMap<String, Entry> = Option::deserialize(from)?.unwrap_or_default();
-    if entries.len() > InFlight::MAX_NAMES {
-        return Err(de::Error::custom(format!("{} limits, must be at most {}", entries.len(), InFlight::MAX_NAMES)));
-    }
+    let Some(Bounded::<Entry, { InFlight::MAX_NAMES }>(entries)) = Option::deserialize(from)? else {
+        return Ok(BTreeMap::new());
+    };
     // `PEERLIMIT_IN_FLIGHT__LIMIT=2` would create a limit that no program uses, and limit nothing.
     if let Some(name) = entries.keys().find(|name| ["", "limit"].contains(&name.trim())) {
         return Err(de::Error::custom(format!("{name:?} cannot be the name of a limit; write NAME = 2")));

@@ -10,6 +10,8 @@ use std::{
 
 use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, Span, StrInput, Tag};
 
+use super::slips;
+
 /// What aliases may expand to, in bytes. Without a bound, a few lines could expand to gigabytes.
 const MAX_EXPANSION: usize = 8 << 20;
 /// What a node counts towards [`MAX_EXPANSION`] besides its text.
@@ -119,6 +121,22 @@ fn error(at: Marker, cause: impl Into<String>) -> Error {
 ///
 /// Returns the first fault of the file.
 pub fn parse(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Document, Error> {
+    // The parser would take such a comment for the start of a name or a value.
+    if let Some((line, column)) = slips::comment_in_json(text) {
+        let cause =
+            Cause::Other("`//` begins no comment in JSON or YAML; remove the comment, or begin it with `#`".into());
+        return Err(Error { line, column, cause });
+    }
+    parse_events(text, schema, expanded).map_err(|error| match (&error.cause, slips::open_quote(text, error.line)) {
+        (Cause::Syntax(cause), Some(line)) => Error {
+            cause: Cause::Syntax(format!("{cause}; the quote in line {line} has no end in that line")),
+            ..error
+        },
+        _ => error,
+    })
+}
+
+fn parse_events(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Document, Error> {
     // Other crates may enable the parser's feature `comments`.
     let options = granit_parser::options! { emit_comments: false, simple_key_max_lookahead: MAX_NAME };
     let parser = Parser::new_from_str_with_options(text, options);
@@ -199,8 +217,13 @@ impl<'a> Tree<'a> {
         if self.nodes > max_nodes {
             return Err(error(at, format!("more than {max_nodes} names and values")));
         }
-        // YAML takes a tag such as `!GET` away from the value. On a mapping, a tag only names a generator's class.
-        if !matches!(event, Event::MappingStart { .. }) && event.tag().is_some_and(|tag| !is_standard(tag)) {
+        // YAML takes a tag such as `!GET` away from the value. A generator's class has a path, unlike `!not` on a list.
+        let is_harmless = |tag: &Tag| match event {
+            Event::MappingStart { .. } => true,
+            Event::SequenceStart { .. } => is_standard(tag) || tag.suffix().contains(['/', ':', '.']),
+            _ => is_standard(tag),
+        };
+        if event.tag().is_some_and(|tag| !is_harmless(tag)) {
             let cause = "`!` begins a YAML tag, and negates nothing; if it is part of the text, put the text in quotes";
             return Err(error(span.tag_start().unwrap_or(at), cause));
         }

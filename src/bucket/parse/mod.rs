@@ -1,5 +1,7 @@
 //! Quotas as text: parsing and formatting.
 
+#[cfg(feature = "config")]
+pub(crate) mod duration;
 mod serialized;
 mod windows;
 
@@ -22,8 +24,8 @@ const UNITS: [(&str, u64, &[&str]); 7] = [
     ("m", 60 * SECOND, &["min", "minute"]),
     ("s", SECOND, &["sec", "second"]),
     ("ms", SECOND / 1_000, &["msec", "milli", "millisecond"]),
-    ("us", SECOND / 1_000_000, &["µs", "μs", "usec", "microsecond"]),
-    ("ns", 1, &["nsec", "nanosecond"]),
+    ("us", SECOND / 1_000_000, &["µs", "μs", "usec", "micro", "microsecond"]),
+    ("ns", 1, &["nsec", "nano", "nanosecond"]),
 ];
 
 /// Words that may follow the count, also in the plural.
@@ -85,7 +87,9 @@ impl ParseQuotaError {
     pub(crate) fn unread_note(text: &str) -> String {
         let reader = Reader::new(text);
         let all = reader.0.trim();
-        let Err(Problem::Form(unread) | Problem::Start(unread)) = reader.quota() else { return String::new() };
+        let Err(Problem::Form(unread) | Problem::Order(unread) | Problem::Start(unread)) = reader.quota() else {
+            return String::new();
+        };
         let unread = unread.trim();
         if unread.is_empty() || unread == all { String::new() } else { format!(" (cannot read {unread:?})") }
     }
@@ -110,7 +114,7 @@ fn hint(error: &QuotaError) -> &'static str {
 /// | part | examples |
 /// |---|---|
 /// | count, burst | `1000`, `1,000`, `1_000`, `1 000`, `1k`, `2.5M`, `1e6`, `1.5e+06` |
-/// | rate | `100/s`, `100 per minute`, `100 requests a day`, `100r/s`, `100 rps`, `100 rpm` |
+/// | rate | `100/s`, `100 per minute`, `100 requests a day`, `100r/s`, `100 rps`, `100 rpm`, `250k TPM` |
 /// | period | `s`, `10m`, `1.5h`, `1h 30m`, `2 weeks` |
 /// | units | `w`, `d`, `h`, `m`, `s`, `ms`, `us`, `ns`, and names such as `sec`, `min` or `hours` |
 /// | burst | `100/s burst 50`, `100/s, burst=50`, `100/s (burst: 50)` |
@@ -142,7 +146,7 @@ impl FromStr for Quota {
         Reader::new(text).quota().map_err(|problem| {
             let text = text.to_owned();
             match problem {
-                Problem::Form(_) => ParseQuotaError::Form { text },
+                Problem::Form(_) | Problem::Order(_) => ParseQuotaError::Form { text },
                 Problem::Start(_) => ParseQuotaError::Ambiguous { text, cause: windows::FORM_OF_START },
                 Problem::Ambiguous(cause) => ParseQuotaError::Ambiguous { text, cause },
                 Problem::Range(source) => ParseQuotaError::Quota { text, source },
@@ -193,6 +197,8 @@ fn write_period(period: Duration, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 enum Problem<'a> {
     /// This rest of the text cannot be read.
     Form(&'a str),
+    /// The units of this length of time do not go from the largest to the smallest.
+    Order(&'a str),
     /// This rest of the text cannot be read as the end of a start instant.
     Start(&'a str),
     Ambiguous(&'static str),
@@ -287,9 +293,12 @@ impl<'a> Reader<'a> {
 
     /// Reads the rest of the rate after the count, such as `/10m`, `requests per day` or `rps`.
     fn per(&mut self) -> Result<Per<'a>, Problem<'a>> {
-        for (names, seconds) in
-            [(["rps", "qps"], 1), (["rpm", "qpm"], 60), (["rph", "qph"], 3_600), (["rpd", "qpd"], 86_400)]
-        {
+        for (names, seconds) in [
+            (["rps", "qps", "tps"], 1),
+            (["rpm", "qpm", "tpm"], 60),
+            (["rph", "qph", "tph"], 3_600),
+            (["rpd", "qpd", "tpd"], 86_400),
+        ] {
             if self.keyword(&names) {
                 return Ok(Per::Period(Duration::from_secs(seconds)));
             }
@@ -311,21 +320,29 @@ impl<'a> Reader<'a> {
 
     /// Reads a period, such as `10m` or `day`.
     fn period(&mut self) -> Result<Duration, Problem<'a>> {
-        let text = self.0;
-        let Some(first) = self.number()? else { return self.unit().map(Duration::from_nanos) };
-        let mut next = Some(first);
-        let mut nanos = 0_u128;
-        let mut previous = u64::MAX;
-        while let Some(number) = next {
-            let unit = self.unit()?;
-            if unit >= previous {
-                return Err(Problem::Form(text));
-            }
-            nanos = nanos.saturating_add(number.times(unit).ok_or(Problem::Form(text))?);
-            (next, previous) = (self.number()?, unit);
-        }
+        let Some(nanos) = self.nanos(Self::number, Self::unit)? else { return self.unit().map(Duration::from_nanos) };
         // A period that overflows is replaced by `u64::MAX` nanoseconds, which `Quota::new` rejects.
         Ok(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)))
+    }
+
+    /// Reads numbers with their units, such as `1d 1.5h`. Returns their sum in nanoseconds, or `None` if no number follows.
+    fn nanos(
+        &mut self,
+        number: fn(&mut Self) -> Result<Option<Decimal>, Problem<'a>>,
+        unit: fn(&mut Self) -> Result<u64, Problem<'a>>,
+    ) -> Result<Option<u128>, Problem<'a>> {
+        let text = self.0;
+        let mut nanos = None::<u128>;
+        let mut previous = u64::MAX;
+        while let Some(number) = number(self)? {
+            let unit = unit(self)?;
+            if unit >= previous {
+                return Err(Problem::Order(text));
+            }
+            let part = number.times(unit).ok_or(Problem::Form(text))?;
+            (nanos, previous) = (Some(nanos.unwrap_or(0).saturating_add(part)), unit);
+        }
+        Ok(nanos)
     }
 
     /// Reads a unit of time. Returns its length in nanoseconds.

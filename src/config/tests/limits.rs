@@ -34,6 +34,20 @@ fn long_lists_are_refused() {
 }
 
 #[test]
+fn surplus_scopes_and_in_flight_limits_are_only_counted() {
+    for (list, most) in [("scopes", 8_191), ("in_flight", 8_192)] {
+        // Reading such an entry would take memory, and fail.
+        let entry = |number| format!("s{number}: {},", if number <= most { "{}" } else { "[]" });
+        let entries = (0..9_000).map(entry).collect::<String>();
+        let entries = if list == "scopes" { entries } else { entries.replace("{}", "1") };
+        assert_refused(
+            Config::from_yaml(&format!("{list}: {{{entries}}}")),
+            &format!("{list}: 9000 entries, must be at most {most}"),
+        );
+    }
+}
+
+#[test]
 fn deep_nesting_is_refused() {
     for depth in [17, 100_000] {
         let open = "[".repeat(depth);
