@@ -16,8 +16,11 @@ impl Limiter {
     ///
     /// Consumed permits stay consumed, as with [`Scope::set_quota`](crate::Scope::set_quota).
     ///
+    /// The call replaces only the rules of the previous settings. Those of [`Scope::set_rules`](crate::Scope::set_rules)
+    /// stay, unless `config` names the same key, plan or setting.
+    ///
     /// Applying the same settings again changes nothing. A scope that was removed from the settings keeps its quota,
-    /// and loses its rules and modes. The settings of the node itself, such as `bind` or `secret`, are ignored: they
+    /// and loses their rules and modes. The settings of the node itself, such as `bind` or `secret`, are ignored: they
     /// apply only at the start.
     ///
     /// Decisions continue during the call. It may visit every key, so run it on a thread that can block.
@@ -37,9 +40,9 @@ impl Limiter {
     ///
     /// # Errors
     ///
-    /// Returns [`ConfigError::Rules`] if the limiter has no room for the scopes or their plans, and
-    /// [`ConfigError::Field`] if it has none for the in-flight limits. Nothing has changed then.
-    /// Invalid rules were already rejected when `config` was read.
+    /// Returns [`ConfigError::Rules`] if the limiter has no room for the scopes or their plans, or if the rules are
+    /// invalid together with those of the program. Returns
+    /// [`ConfigError::Field`] if there is no room for the in-flight limits. Nothing has changed then.
     pub fn apply(&self, config: &Config) -> Result<(), ConfigError> {
         let others = self.in_flight_limits().into_iter().filter(|limit| !config.in_flight.contains_key(limit.name()));
         let total = config.in_flight.len() + others.count();

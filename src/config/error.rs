@@ -40,7 +40,7 @@ pub enum ConfigError {
     /// A value is out of bounds, or the limiter cannot start. The message names the invalid field.
     #[error(transparent)]
     Bounds(StartError),
-    /// The limiter has no room for the scopes or their plans.
+    /// The limiter has no room for the scopes or their plans, or their rules contradict those of the program.
     #[error(transparent)]
     Rules(RulesError),
     /// The secrets file cannot be read, or its content is invalid.

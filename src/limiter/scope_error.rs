@@ -1,6 +1,9 @@
 //! The error of looking up or creating a scope, a plan or an in-flight limit.
 
-use crate::{bucket::QuotaError, table::Scopes};
+use crate::{
+    bucket::{Quota, QuotaError},
+    table::{OmittedAnchor, Scopes},
+};
 
 use super::Scope;
 
@@ -46,6 +49,17 @@ pub enum ScopeError {
         scope: &'static str,
         /// What is invalid.
         source: QuotaError,
+    },
+    /// A [quota](Scope::with_quota) has windows as long as the scope's, but lacks their time zone or start.
+    #[error("scope {scope:?}: {}", OmittedAnchor { quota: **quota, anchor: **of_scope })]
+    #[non_exhaustive]
+    OtherWindows {
+        /// The name of the scope.
+        scope: &'static str,
+        /// The requested quota.
+        quota: Box<Quota>,
+        /// The quota of the scope, or of one of its plans if it has none.
+        of_scope: Box<Quota>,
     },
     /// The limiter has no room for a [limit](Scope::with_limit) of this size, or for another [quota](Scope::with_quota).
     #[error(

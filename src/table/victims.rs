@@ -38,6 +38,11 @@ impl ScopeSizes {
         u64::from(own.load(Relaxed)) + u64::from(in_tiers.load(Relaxed))
     }
 
+    pub(super) fn has_tiers(&self, scope: ScopeIndex) -> bool {
+        let [_, in_tiers] = &self.0[usize::from(scope.0)];
+        in_tiers.load(Relaxed) != 0
+    }
+
     /// Returns the counter that includes the buckets with this id.
     pub(super) fn count(&self, scope: ScopeIndex, quota_id: QuotaId) -> &AtomicU32 {
         &self.0[usize::from(scope.0)][usize::from(quota_id.is_tier())]

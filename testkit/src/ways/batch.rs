@@ -75,6 +75,8 @@ async fn play_batch(ways: &[Way], stores: Option<&Stores>) -> Vec<Outcome> {
     time.reach(SETTINGS_CHANGE).await;
     if setup == Setup::Reload {
         fleet.apply(&file(ways, settings::toml));
+    } else if setup == Setup::Both {
+        fleet.apply(&file(ways, settings::partial_toml));
     }
     services.iter().for_each(Service::change_rules_and_ban);
 
@@ -159,6 +161,7 @@ impl Fleet {
         let fleet = Self { nodes, clock, network, hosts };
         match setup {
             Setup::Apply => fleet.apply(&file(ways, settings::toml)),
+            Setup::Both => fleet.apply(&file(ways, settings::partial_toml)),
             Setup::Reload => fleet.apply(&file(ways, settings::former_toml)),
             _ => {}
         }
@@ -205,6 +208,7 @@ impl Service {
                 node.existing_scope(&name).unwrap_or_else(|_| node.scope(&name, settings::quota(&way, SCOPE_LIMIT)));
             match way.setup {
                 Setup::Code => settings::set_in_code(&way, &scope),
+                Setup::Both => settings::set_rest_in_code(&way, &scope),
                 Setup::SetRules => settings::set_former_rules(&way, &scope),
                 _ => {}
             }

@@ -106,6 +106,32 @@ pub fn toml(way: &Way, scope: &str) -> String {
     tables(way, scope, &lines)
 }
 
+/// Like [`toml`], without the lockout, the block and the longest ban.
+pub fn partial_toml(way: &Way, scope: &str) -> String {
+    let is_in_code = |line: &str| ["lockout", "block", "longest_ban"].iter().any(|name| line.starts_with(name));
+    // The file would overrule the block with its plan for the same key.
+    let assigns_blocked = format!("assign.'{}'", name_in_file(way, Key::Blocked));
+    toml(way, scope)
+        .lines()
+        .filter(|line| !is_in_code(line) && !line.starts_with(&assigns_blocked))
+        .flat_map(|line| [line, "\n"])
+        .collect()
+}
+
+/// Puts in force what [`partial_toml`] lacks, and rules that the file overrules.
+pub fn set_rest_in_code(way: &Way, scope: &Scope) {
+    let [blocked, exempt, own] = [Key::Blocked, Key::Exempt, Key::OwnQuota].map(|key| key.bytes(way.feature));
+    let rules = match way.feature {
+        Feature::Nothing => Rules::new(),
+        Feature::Lockout | Feature::Shadow => Rules::new().lockout(lockout(way)),
+        Feature::Plan => Rules::new().plan(PLAN, AMPLE),
+        Feature::Users | Feature::Tokens | Feature::Addresses => {
+            Rules::new().assign(&blocked, PLAN).block(blocked).longest_ban(LONGEST_BAN).block(exempt).exempt(own)
+        }
+    };
+    scope.set_rules(rules).unwrap();
+}
+
 /// Like [`toml`], but each setting contradicts that of the way.
 pub fn former_toml(way: &Way, scope: &str) -> String {
     let mode = Mode::ALL[(way.mode as usize + 3) % Mode::ALL.len()];
@@ -131,11 +157,15 @@ fn tables(way: &Way, scope: &str, lines: &[String]) -> String {
     text
 }
 
-fn rules_for_keys(way: &Way) -> Vec<String> {
-    let name = |key: Key| match way.naming {
+fn name_in_file(way: &Way, key: Key) -> String {
+    match way.naming {
         Naming::Bytes => key.bytes(way.feature).iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
         Naming::Text | Naming::TextOfKind => key.text(way.feature),
-    };
+    }
+}
+
+fn rules_for_keys(way: &Way) -> Vec<String> {
+    let name = |key| name_in_file(way, key);
     let mut lines = vec![
         format!("quotas.'{}' = '{}'", name(Key::OwnQuota), quota_text(way, OWN_LIMIT)),
         format!("block = ['{}']", name(Key::Blocked)),

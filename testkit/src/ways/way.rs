@@ -52,6 +52,8 @@ dimension! {
         Apply,
         /// `Limiter::apply`, in place of another file under which the handles were created.
         Reload,
+        /// `Limiter::apply` twice, beside the program's rules, which contradict the file, or add what it lacks.
+        Both,
         /// `Config::into_builder`.
         IntoBuilder,
         /// `Config::start`.
@@ -250,7 +252,8 @@ impl Play {
 
     fn setups(self, seed: u64) -> Vec<Setup> {
         // Each setup needs its own cluster, so a seed has only one. The first three differ most.
-        const WITH_PEERS: [Setup; 5] = [Setup::Reload, Setup::IntoBuilder, Setup::Code, Setup::Apply, Setup::SetRules];
+        const WITH_PEERS: [Setup; 6] =
+            [Setup::Reload, Setup::IntoBuilder, Setup::Code, Setup::Apply, Setup::SetRules, Setup::Both];
         if self.has_peers() {
             return vec![WITH_PEERS[seed as usize % WITH_PEERS.len()]];
         }
