@@ -116,6 +116,8 @@ impl<'a> Refusal<'a> {
     /// }
     /// ```
     ///
+    /// After a ban, a block or an owner's timeout, the type is `about:blank`, and `detail` names that cause.
+    ///
     /// gRPC calls, which are detected by their content type, get HTTP status 200 and a `grpc-status` header. For an
     /// exhausted limit, the retry delay is in `grpc-retry-pushback-ms`, and in a `google.rpc.RetryInfo` in
     /// `grpc-status-details-bin`. If a retry cannot succeed, the pushback is -1, which means "do not retry".
@@ -163,13 +165,21 @@ impl<'a> Refusal<'a> {
     /// Returns the sentence that explains the refusal to the client.
     fn detail(&self) -> String {
         match self {
-            Self::Limited { decision } if decision.reason() == Some(Reason::TooManyInFlight) => {
-                "Too many requests are in progress. Try again when one has ended.".into()
+            Self::Limited { decision } => {
+                let cause = match decision.reason() {
+                    Some(Reason::TooManyInFlight) => {
+                        return "Too many requests are in progress. Try again when one has ended.".into();
+                    }
+                    Some(Reason::Blocked) => return "This client is blocked.".into(),
+                    Some(Reason::Banned) => "This client is banned. ",
+                    Some(Reason::OwnerTimeout) => "The rate limiter is unavailable. ",
+                    Some(Reason::OverQuota | Reason::CostAboveBurst | Reason::RefusesAll) | None => "",
+                };
+                match decision.retry_after {
+                    Some(wait) => format!("{cause}Try again in {} s.", whole_seconds(wait)),
+                    None => format!("{cause}The limit never allows this request."),
+                }
             }
-            Self::Limited { decision: Decision { retry_after: Some(wait), .. } } => {
-                format!("Try again in {} s.", whole_seconds(*wait))
-            }
-            Self::Limited { .. } => "The limit never allows this request.".into(),
             // Do not reveal the details of a server error to the client.
             Self::NoKey { error } if error.status().is_server_error() => {
                 "The server cannot tell its clients apart.".into()
@@ -197,8 +207,9 @@ fn problem(refusal: &Refusal<'_>, status: StatusCode) -> Response<Bytes> {
 }
 
 fn problem_json(refusal: &Refusal<'_>, status: StatusCode) -> String {
+    let has_other_cause = matches!(refusal.reason(), Some(Reason::Banned | Reason::Blocked | Reason::OwnerTimeout));
     let (kind, title) = match refusal {
-        Refusal::Limited { .. } => (QUOTA_EXCEEDED, QUOTA_EXCEEDED_TITLE),
+        Refusal::Limited { .. } if !has_other_cause => (QUOTA_EXCEEDED, QUOTA_EXCEEDED_TITLE),
         _ => (BLANK, status.canonical_reason().unwrap_or("Refused")),
     };
     let mut json = format!(r#"{{"type":"{kind}","title":"{title}","status":{},"detail":"#, status.as_u16());
