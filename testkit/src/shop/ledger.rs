@@ -272,13 +272,13 @@ impl Ledger<'_> {
         self.incidents_at(time, BREAKS).any(|incident| incident.begins_in(time) || drops_answers(incident))
     }
 
-    /// Returns whether a one-way cut may have dropped only the answers to a request, or a paused owner has decided on it
+    /// Returns whether a one-way cut may have dropped only the answers to a request, or a silent owner has decided on it
     /// after its timeout. Each owner that it has tried then counts it until it is withdrawn.
     pub(super) fn may_be_withdrawn(&self, record: &Record) -> bool {
         let mut cuts = self.incidents_at(&record.time, &[ShortCut, Flapping, LongCut]);
         let waited = record.time.end - record.time.start;
         let has_failed_closed = self.mode_of(record.route) == Mode::FailClosed && record.told != Told::Served;
         (waited >= self.setup.timeout / 2 && cuts.any(|cut| cut.direction != Direction::Both))
-            || (waited >= LOGIN_TIMEOUT && has_failed_closed && self.meets(&record.time, &[Pause]))
+            || (waited >= LOGIN_TIMEOUT && has_failed_closed && self.meets(&record.time, &[Pause, Stall]))
     }
 }
