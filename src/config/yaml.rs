@@ -123,8 +123,9 @@ fn error(at: Marker, cause: impl Into<String>) -> Error {
 pub fn parse(text: &str, schema: &Schema, expanded: &mut usize) -> Result<Document, Error> {
     // The parser would take such a comment for the start of a name or a value.
     if let Some((line, column)) = slips::comment_in_json(text) {
-        let cause =
-            Cause::Other("`//` begins no comment in JSON or YAML; remove the comment, or begin it with `#`".into());
+        let cause = Cause::Other(
+            "`//` or `/*` begins no comment in JSON or YAML; remove the comment, or begin it with `#`".into(),
+        );
         return Err(Error { line, column, cause });
     }
     parse_events(text, schema, expanded).map_err(|error| match (&error.cause, slips::open_quote(text, error.line)) {

@@ -20,8 +20,8 @@ use super::{
 /// A bucket is *little used* up to this part of its quota, in millionths.
 const LITTLE_USED: u32 = 250_000;
 
-/// The number of buckets of each scope: with the scope's own quota, and in its tiers. The numbers only guide eviction, so
-/// `Relaxed` is enough.
+/// The number of buckets of each scope: with the scope's own quota, and in its tiers. The numbers guide eviction, and let
+/// new rules skip a scan, which would miss a concurrent new bucket too. So `Relaxed` is enough.
 #[derive(Debug)]
 pub(super) struct ScopeSizes(Box<[[AtomicU32; 2]]>);
 

@@ -103,3 +103,25 @@ fn rules_that_are_invalid_together_change_nothing() {
     limiter.apply(&file("plans.pro = '40/d'")).unwrap();
     assert_eq!(limits(&api), [10, 40]);
 }
+
+#[test]
+fn kind_of_keys_of_one_side_lifts_no_block_of_the_other() {
+    let (address, token) = (keys::addr([10, 0, 0, 1].into()), keys::bearer_token("sk-1"));
+    for kind in [keys::KeyKind::Text, keys::KeyKind::Address, keys::KeyKind::BearerToken] {
+        let (_limiter, api) = start("block = ['10.0.0.1', 'mallory']");
+        api.set_rules(Rules::new().keys(kind)).unwrap();
+        assert!(!api.allow(&address) && !api.allow("mallory"), "{kind:?}");
+    }
+    let (_limiter, api) = start("keys = 'hex'");
+    api.set_rules(Rules::new().block("10.0.0.1").block("sk-1")).unwrap();
+    assert!(!api.allow(address) && !api.allow(token));
+}
+
+#[test]
+fn overruled_rule_fails_no_reload() {
+    let (limiter, api) = start("plans.pro = '20/d'");
+    api.set_rules(Rules::new().assign("bob", "pro")).unwrap();
+    assert!(limiter.apply(&file("")).unwrap_err().to_string().contains("assign no. 1 of the program"));
+    limiter.apply(&file("quotas.bob = '30/d'")).unwrap();
+    assert_eq!(limits(&api), [10, 30]);
+}

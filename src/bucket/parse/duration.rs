@@ -34,7 +34,8 @@ impl<'a> Reader<'a> {
         if whole.is_empty() {
             return Ok(None);
         }
-        let decimals = if self.symbol(&['.']) { self.digits() } else { "" };
+        let has_decimals = self.0.strip_prefix('.').is_some_and(|rest| !rest.starts_with(char::is_whitespace));
+        let decimals = if has_decimals && self.symbol(&['.']) { self.digits() } else { "" };
         let number = [whole, decimals].concat().parse().ok().zip(10_u64.checked_pow(decimals.len() as u32));
         let (digits, scale) = number.ok_or(Problem::Ambiguous("a number is too big, or has too many decimals"))?;
         Ok(Some(Decimal { digits, scale }))

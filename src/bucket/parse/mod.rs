@@ -24,7 +24,7 @@ const UNITS: [(&str, u64, &[&str]); 7] = [
     ("m", 60 * SECOND, &["min", "minute"]),
     ("s", SECOND, &["sec", "second"]),
     ("ms", SECOND / 1_000, &["msec", "milli", "millisecond"]),
-    ("us", SECOND / 1_000_000, &["µs", "μs", "usec", "micro", "microsecond"]),
+    ("us", SECOND / 1_000_000, &["µs", "μs", "usec", "µsec", "μsec", "micro", "microsecond"]),
     ("ns", 1, &["nsec", "nano", "nanosecond"]),
 ];
 

@@ -46,7 +46,8 @@ pub fn bearer_token(token: impl AsRef<[u8]>) -> Vec<u8> {
     crate::keys::bearer_token(token)
 }
 
-/// Returns the key of [`header`](super::header), which is the value itself.
+/// Returns the key of [`header`](super::header), which is the value itself. For `Authorization`, call
+/// [`credentials`](crate::keys::credentials) instead.
 #[must_use]
 pub fn header(value: impl AsRef<[u8]>) -> Vec<u8> {
     value.as_ref().to_vec()

@@ -23,21 +23,22 @@ async fn admin_route_of_the_guide_names_each_cause_and_its_remedy_lifts_it() {
     let [minute, month, exports] = ["minute", "month", "exports"].map(|name| limiter.scope(name, yearly(1_000)));
     let slots = limiter.in_flight("answers", 1);
     let limits = [&minute, &month, &exports].map(|scope| Configured::from(scope.clone()));
-    let app = admin(move |_| limits.to_vec(), slots.clone());
+    let handles = limits.clone();
+    let app = admin(move |_| handles.to_vec(), slots.clone());
     minute.set_rules(Rules::new().longest_ban(BAN)).unwrap();
     minute.ban("7", BAN).unwrap();
     month.charge("7", 1_000);
     exports.block("7");
-    let _running = slots.acquire("7").await.unwrap();
+    let running = slots.acquire("7").await.unwrap();
 
     let page = include_str!("../../../src/guide/troubleshooting.md");
     let answer = text(&app, "/why/7").await;
     assert!(page.contains(include_str!("printed.rs")) && page.contains(&format!("```text\n{answer}```")), "{answer}");
 
-    minute.unban("7").unwrap();
-    month.reset("7");
+    limits[0].unban("7").await.unwrap();
+    limits[1].reset("7").await.unwrap();
     exports.release("7");
-    slots.set_limit(2);
+    drop(running);
     let free = "minute: 0 of 1000\nmonth: 0 of 1000\nexports: 0 of 1000\nanswers: a slot is free\n";
     assert_eq!(text(&app, "/why/7").await, free);
 }
