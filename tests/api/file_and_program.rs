@@ -5,6 +5,8 @@ use std::time::Duration;
 use peerlimit::{Limiter, Quota, Reason, Rules, Scope, config::Config, keys};
 use peerlimit_testkit::log::Log;
 
+type Check = fn(&Scope) -> bool;
+
 const PAUSE: Duration = Duration::from_mins(10);
 
 fn file(lines: &str) -> Config {
@@ -54,7 +56,7 @@ fn each_side_removes_only_its_own_rules() {
 fn file_wins_with_one_warning_until_it_drops_its_rule() {
     let hour = Duration::from_hours(1);
     let token = |key| keys::bearer_token(key);
-    let cases: [(&str, Rules, fn(&Scope) -> bool); 6] = [
+    let cases: [(_, _, Check); _] = [
         ("quotas.ann = '20/d'", Rules::new().quota_for("ann", Quota::per_day(5)), |api| api.peek("ann").limit == 20),
         ("exempt = ['ann']", Rules::new().block("ann"), |api| api.allow("ann")),
         ("quotas.ann = '20/d'", Rules::new().exempt("ann"), |api| !api.peek("ann").exempt),
